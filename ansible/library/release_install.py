@@ -14,7 +14,7 @@ tar file, `upload`. `inline` is such a file in Base64, which saves a small app t
 Options:
     archive: A new file name triggers a reinstallation.
     cluster_file: The content of the cluster file for the import. It is written world-readable.
-    app_environment: The app's variables, packed for `clusterkit.runtime._deploy.environment`.
+    app_environment: The app's variables, packed for `clusterkit.runtime.release.environment`.
     bytecode_cache: A directory that keeps the dependencies' bytecode beyond the life of `directory`.
     keep: The number of releases to keep. The current release and those with processes are always kept.
     helpers: The environment for Flower and the exporter, relative to `directory`. If set, it is installed

@@ -18,7 +18,7 @@ from rich.console import Console
 from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.util.suggest import did_you_mean
 from tests.benchmarks import history, machine, replicas, report, scene, sizing, startup
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError

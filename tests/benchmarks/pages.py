@@ -25,10 +25,10 @@ from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 _BEFORE, _FAILURES, _BACKLOG, _ROUNDS = "a9dcd34a", 10_000, 100_000, 5
 _say = Console().out

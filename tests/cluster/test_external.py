@@ -27,8 +27,8 @@ from clusterkit.ops.operations import pause
 from clusterkit.ops.remote.replies import listeners
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 #: Seconds that a long task runs: more than the grace period.

@@ -26,8 +26,8 @@ from clusterkit.extras.lab import machines
 from clusterkit.ops.build import images
 from clusterkit.ops.compose.images import compose_command
 from clusterkit.runtime import client
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 
 pytestmark = pytest.mark.long
 

@@ -23,9 +23,9 @@ from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 
 SETTINGS: dict[str, Any] = {
     "celery_app": "promises.app:app",

@@ -23,9 +23,9 @@ from clusterkit.ops.config import cluster_files, plain_celery, topology
 from clusterkit.ops.health import schedule_problems
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.queues import removal, waiting
-from clusterkit.runtime._setup import join
-from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError, NotAllowedError
 
 pytestmark = pytest.mark.alone

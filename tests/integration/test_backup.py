@@ -21,8 +21,8 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client
-from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.core.store import revokes
 
 #: Half a year from now.
 YEARLY = crontab(minute=0, hour=0, day_of_month=1, month_of_year=(datetime.now(UTC).month + 5) % 12 + 1)

@@ -23,7 +23,7 @@ from harness import ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually
 from workers import Workers
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
+from clusterkit.runtime.core.config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
 
 pytestmark = pytest.mark.live_services()
 LIVE = everypool.LIVE

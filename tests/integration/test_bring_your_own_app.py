@@ -17,7 +17,7 @@ import yaml
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.runtime import client
-from clusterkit.runtime._deploy.environment import packed
+from clusterkit.runtime.release.environment import packed
 
 pytestmark = pytest.mark.redeploys()
 SHOP = ROOT / "tests" / "apps" / "shop"

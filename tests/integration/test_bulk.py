@@ -22,8 +22,6 @@ from celery import Celery, shared_task, signature
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.bulk import (
     Refused,
     SubmissionRefusedError,
@@ -32,6 +30,8 @@ from clusterkit.runtime.bulk import (
 )
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.core.publish import priorities
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
 pytestmark = [pytest.mark.live_services("worker-default"), pytest.mark.gate]

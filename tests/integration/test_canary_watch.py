@@ -20,8 +20,8 @@ from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.handover import Pair
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 pytestmark = pytest.mark.live_services()
 LIVE = {"defer_calls_by_name": True}

@@ -18,7 +18,7 @@ from livecluster import LiveCluster
 from workers import ENTRY, Workers
 
 from clusterkit.ops.queues import dead_letters
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 pytestmark = pytest.mark.live_services()
 

@@ -27,7 +27,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import GROUPS, Cluster
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.runtime import client
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterUnreachableError
 

@@ -22,8 +22,8 @@ from harness import PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually, suspended
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._worker.node.commands import REFUSED
+from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.worker.node.commands import REFUSED
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 

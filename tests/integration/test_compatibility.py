@@ -19,11 +19,11 @@ from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.queues import transport, waiting
 from clusterkit.ops.remote import replies
-from clusterkit.runtime._queues.messages import Message, Publisher
 from clusterkit.runtime.contract.calls import Call
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.queues.messages import Message, Publisher
 
 pytestmark = pytest.mark.alone
 #: A delay in seconds that outlasts the tests, and its queue.

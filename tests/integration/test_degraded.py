@@ -14,10 +14,10 @@ from load import SOURCE, Load, has_started, new_version
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._compat.versions import SUSPENDED
+from clusterkit.runtime.compat.versions import SUSPENDED
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.errors import DeadLetterError
 from tests.component.ops.config.test_plain_celery import export
 

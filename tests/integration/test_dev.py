@@ -16,7 +16,7 @@ from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster,
 from maketargets import MAKE
 
 from clusterkit.runtime import client
-from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime.core.builtin.probe import PROBE
 
 TASKS = """
 

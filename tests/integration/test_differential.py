@@ -15,7 +15,7 @@ from livecluster import LiveCluster
 from sidebyside import Facts, Kit, Side, documented
 from workers import Workers
 
-from clusterkit.runtime._checks import rules
+from clusterkit.runtime.release.checks import rules
 
 pytestmark = [pytest.mark.live_services("flower"), pytest.mark.gate]
 LIVE = {"priority_order": "redis"}

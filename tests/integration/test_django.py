@@ -20,7 +20,7 @@ from postgres import Postgres
 from workers import ENTRY, Workers
 
 from clusterkit.ops.remote import session
-from clusterkit.runtime._store import timetable
+from clusterkit.runtime.monitor import timetable
 
 pytestmark = pytest.mark.redeploys(storeproject.SETTINGS)
 WAYS = ["async API", "to_thread"]

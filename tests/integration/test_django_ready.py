@@ -19,7 +19,7 @@ from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.operations.access import producers
 from clusterkit.runtime import script
-from clusterkit.runtime._checks import rules
+from clusterkit.runtime.release.checks import rules
 
 pytestmark = pytest.mark.alone
 SUPPORT = str(ROOT / "tests" / "support")
@@ -32,7 +32,7 @@ print(readyapp.own_broker.delay().get({WAIT_TIMEOUT}))
 print(readyapp.own_broker())
 """
 URLS = {"READY_BROKER": "$CLUSTERKIT_BROKER_URL"}
-AS_HOOK = "from clusterkit.runtime._deploy.user_app import configure_new_apps; configure_new_apps()"
+AS_HOOK = "from clusterkit.runtime.release.user_app import configure_new_apps; configure_new_apps()"
 
 
 def imported(live: LiveCluster, folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:

@@ -19,9 +19,9 @@ from clusterkit.extras.drills.malformed import KINDS
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
-from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.builtin.drill import DRILL
 
 #: Enough tasks that some are running during the fault, even on a busy machine.
 LOAD = ("TASKS=120", "RATE=20", "SEED=1")

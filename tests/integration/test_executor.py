@@ -22,8 +22,8 @@ from celery import Celery
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, kill
 from workers import Workers, vacated
 
-from clusterkit.runtime._builtin import calls
-from clusterkit.runtime._compat.monitoring import announcer
+from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.core.builtin import calls
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes

@@ -34,7 +34,7 @@ from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.store_keys import OWNER
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.services import exporter
+from clusterkit.runtime.monitor import exporter
 
 pytestmark = pytest.mark.alone
 SEND = """

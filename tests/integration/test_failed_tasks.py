@@ -30,15 +30,15 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import configure
-from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
-from clusterkit.runtime._setup import join
-from clusterkit.runtime._store import task_info
-from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE, ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
+from clusterkit.runtime.worker.settle import failed_tasks
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 TASK = "promises.app.fail_until"

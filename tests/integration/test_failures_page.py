@@ -30,18 +30,18 @@ from clusterkit.ops.queues.dump import dump
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import configure
-from clusterkit.runtime._builtin import drill
-from clusterkit.runtime._queues import messages
-from clusterkit.runtime._queues.dead_message import FAILURES, DeadLetter, Selection
-from clusterkit.runtime._queues.messages import Publisher
-from clusterkit.runtime._setup import join
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.store_keys import READERS
+from clusterkit.runtime.core.builtin import drill
 from clusterkit.runtime.errors import ClusterkitError
-from clusterkit.runtime.services.flower import failure_index
-from clusterkit.runtime.services.flower.failure_index import Index, Job
+from clusterkit.runtime.monitor.flower import failure_index
+from clusterkit.runtime.monitor.flower.failure_index import Index, Job
+from clusterkit.runtime.monitor.queues import messages
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, DeadLetter, Selection
+from clusterkit.runtime.monitor.queues.messages import Publisher
 
 pytestmark = pytest.mark.live_services("worker-default", "worker-io", "flower")
 

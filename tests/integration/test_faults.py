@@ -19,10 +19,10 @@ from maketargets import MAKE
 from workers import vacated
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._builtin.drill import DRILL, key
-from clusterkit.runtime._publish.pipeline import Pipeline
 from clusterkit.runtime.bulk import SubmissionTimeoutError, submit_many
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.builtin.drill import DRILL, key
+from clusterkit.runtime.core.publish.pipeline import Pipeline
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 
 #: The minimum number of tasks to send during a broker restart.

@@ -26,13 +26,13 @@ from playwright.sync_api import Locator, Page
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
-from clusterkit.runtime._store import revokes
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 
 @pytest.fixture(scope="module")

@@ -33,11 +33,11 @@ from clusterkit.extras.drills.key_faults import most_at_once
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
-from clusterkit.runtime._builtin import drill
-from clusterkit.runtime._store import leases
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.contract.store_keys import LEASES
+from clusterkit.runtime.core.builtin import drill
+from clusterkit.runtime.core.store import leases
 from clusterkit.runtime.errors import ClusterkitError
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)

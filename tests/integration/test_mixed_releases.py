@@ -18,14 +18,14 @@ from workers import Workers
 
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._queues.dead_message import Selection
-from clusterkit.runtime._store import task_info
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import DEFERRED
 from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError
+from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.queues.dead_message import Selection
 
 pytestmark = pytest.mark.live_services()
 TIMEOUT = 3_600

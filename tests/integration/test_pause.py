@@ -17,9 +17,9 @@ from clusterkit.ops.health import checks, metrics
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, removal
 from clusterkit.ops.remote import session
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 #: The nodes that can prefetch a message while their tasks run. Each has a queue of its own name.

@@ -28,13 +28,13 @@ from ports import free_ports
 from clusterkit.ops.config.topology import DELAY_BITS, DELAY_EXCHANGE, definitions, matrix
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.state.credentials.secrets import ROLES, generate
-from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, PAUSES_COMMAND
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NotAllowedError
 
 pytestmark = pytest.mark.gate

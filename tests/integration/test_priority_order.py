@@ -19,14 +19,14 @@ from clusterkit.ops.config import plain_celery
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.queues import dead_letters
-from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._publish.frames import captured
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
-from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.priority_order import HEADER
+from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.core.publish.frames import captured
 from clusterkit.runtime.executor import ClusterExecutor
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 pytestmark = pytest.mark.live_services()
 LIVE = {"priority_order": "redis"}

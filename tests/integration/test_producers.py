@@ -18,8 +18,8 @@ from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.health import rotation
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 
 #: Typical Celery calls of a web application, followed by one that a producer is not permitted to make.
 WORK = """

@@ -18,9 +18,9 @@ from celery.result import AsyncResult
 from harness import WAIT_TIMEOUT, LocalCluster, eventually, kill
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._builtin.drill import DRILL, key
-from clusterkit.runtime._config.profiles import PROFILES
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.core.builtin.drill import DRILL, key
+from clusterkit.runtime.core.config.profiles import PROFILES
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 #: The number of 2 ms tasks per test: enough that some are still running when a process is killed.

@@ -29,8 +29,8 @@ from resultstore import error_count, unwritable
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
-from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import NotAllowedError
 
 pytestmark = pytest.mark.redeploys(everypool.SETTINGS)

@@ -20,8 +20,8 @@ from livecluster import LiveCluster
 from workers import Workers
 
 from clusterkit.ops.health import jobs
-from clusterkit.runtime._history import schema
-from clusterkit.runtime._history.queries import Filter, History, HistoryError
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 
 pytestmark = pytest.mark.live_services("flower")
 

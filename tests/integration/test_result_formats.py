@@ -15,10 +15,11 @@ from workers import ENTRY, Workers
 
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
-from clusterkit.runtime._store import settled, task_info
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store import settled
 from clusterkit.runtime.executor import ClusterExecutor
+from clusterkit.runtime.monitor import task_info
 from tests.component.ops.config.test_plain_celery import export
 
 pytestmark = pytest.mark.live_services()

@@ -30,8 +30,8 @@ from workers import ENTRY, Workers, vacated
 from clusterkit.ops.cli import views
 from clusterkit.ops.health import status
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.builtin.drill import DRILL, key
 
 SETTINGS = everypool.SETTINGS
 pytestmark = [pytest.mark.redeploys(SETTINGS), pytest.mark.last]

@@ -33,11 +33,11 @@ from clusterkit.ops.cli import main
 from clusterkit.ops.remote import logs, session
 from clusterkit.ops.remote.playbook import Outcome
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._queues import running
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues import running
 
 pytestmark = pytest.mark.live_services()
 QUEUE = "away"

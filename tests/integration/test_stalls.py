@@ -13,11 +13,11 @@ from redbeat import RedBeatSchedulerEntry
 from workers import Workers
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._queues import health
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime.services.exporter import Certificates
-from clusterkit.runtime.services.flower.site import Site
-from clusterkit.runtime.services.metrics import Metrics
+from clusterkit.runtime.monitor.exporter import Certificates
+from clusterkit.runtime.monitor.flower.site import Site
+from clusterkit.runtime.monitor.metrics import Metrics
+from clusterkit.runtime.monitor.queues import health
 
 pytestmark = pytest.mark.live_services("scheduler")
 #: A task of `keysapp` without a key. Its arguments are a label, the seconds to sleep, and an action.

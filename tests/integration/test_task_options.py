@@ -17,10 +17,10 @@ from livecluster import LiveCluster
 from resultstore import unwritable
 from workers import ENTRY, Workers
 
-from clusterkit.runtime._builtin.calls import CALL
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.core.builtin.calls import CALL
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
 
 pytestmark = pytest.mark.live_services()

@@ -26,13 +26,13 @@ from workers import Workers
 from clusterkit.ops.config import plain_celery
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
-from clusterkit.runtime._compat.monitoring import announcer
-from clusterkit.runtime._history.tasks import Task
-from clusterkit.runtime._queues import pausing
-from clusterkit.runtime._queues.dead_message import Selection
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import notices, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.monitor.history.tasks import Task
+from clusterkit.runtime.monitor.queues import pausing
+from clusterkit.runtime.monitor.queues.dead_message import Selection
 
 pytestmark = [pytest.mark.alone, pytest.mark.gate]
 LIVE = everypool.LIVE
@@ -116,7 +116,7 @@ def run_script(live: LiveCluster, folder: Path, sender: str) -> None:
             (folder / name).write_text(text)
         variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
     # A busy machine may take longer than a real exit may.
-    package = "cluster_celery" if sender == "celery.env" else "clusterkit.runtime._compat.monitoring"
+    package = "cluster_celery" if sender == "celery.env" else "clusterkit.runtime.compat.monitoring"
     patient = f"from {package} import announcer; announcer._FINISH_TIMEOUT = {WAIT_TIMEOUT}"
     command = [sys.executable, "-c", patient + SCRIPT]
     subprocess.run(command, env=ENVIRONMENT | variables, check=True, timeout=WAIT_TIMEOUT)

@@ -21,11 +21,11 @@ from playwright.sync_api import Locator, Page
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._history import schema
-from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.task_listing import ListedTask
+from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.history import schema
 from tests.component.ops.config.test_plain_celery import export
 
 pytestmark = pytest.mark.live_services("worker-default", "flower")

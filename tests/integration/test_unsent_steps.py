@@ -16,9 +16,9 @@ from workers import ENTRY, Workers
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import EXCHANGE
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 
 pytestmark = pytest.mark.live_services()
 

@@ -27,7 +27,7 @@ COMBINATIONS = {
     "celery5.7-redis5": "celery==5.7.0 redis==5.0.0",
 }
 #: The unit tests that run a real result store or the backports.
-UNIT = "tests/unit/runtime/compat/test_backports.py tests/component/runtime/store/test_backend.py"
+UNIT = "tests/unit/runtime/compat/test_backports.py tests/component/runtime/core/store/test_backend.py"
 #: Above the ports of this process's shared cluster, which may be running.
 PORTS = PORT_BASE + 1_000
 
@@ -109,7 +109,7 @@ def test_the_scheduler_works_with_the_apps_older_redbeat(tmp_path: Path, version
         name: value for name, value in ENVIRONMENT.items() if not name.startswith(("PYTEST_", "TEST_"))
     }
     selection = [
-        "tests/component/runtime/services/test_scheduler.py",
+        "tests/component/runtime/scheduler/test_scheduler.py",
         "-k",
         "moving_an_entry and not RedBeatScheduler and not PersistentScheduler",
     ]

@@ -15,7 +15,7 @@ from amqp.transport import TCPTransport
 from fuzz import Fuzzed
 from kombu.transport import pyamqp
 
-from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime.compat.amqp import wire
 
 
 def frames(sent: Fuzzed, tag: int = 1, *, consumer: str = "tasks", again: bool = False) -> bytes:

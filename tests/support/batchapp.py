@@ -16,9 +16,9 @@ from typing import Any
 from celery import Celery
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._util.memory import resident
-from clusterkit.runtime._worker.execute import batches
-from clusterkit.runtime._worker.node import connectivity
+from clusterkit.runtime.util.memory import resident
+from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.node import connectivity
 
 batches.FAST_PATH_INTERVAL = batches.SPAN  # tasks take the fast path on a busy machine too
 connectivity.INTERVAL = float(os.environ.get("TRIAL_INTERVAL", connectivity.INTERVAL))

@@ -109,7 +109,7 @@ signals.after_task_publish.connect(on_publish)
 def prefer_the_fast_path(**_: Any) -> None:
     """Make tasks count as short even on a busy machine."""
     if "clusterkit" in sys.modules:
-        from clusterkit.runtime._worker.execute import batches  # noqa: PLC0415
+        from clusterkit.runtime.worker.execute import batches  # noqa: PLC0415
 
         vars(batches).update(SPAN=1.0, FAST_PATH_INTERVAL=1.0)
 

@@ -21,7 +21,7 @@ from harness import eventually
 from kombu import Connection
 from livecluster import LiveCluster
 
-from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.core.store.connection import store_client
 
 #: Each fault of a publish, and the event by which the tap sees that it has struck.
 OF_A_PUBLISH = {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from clusterkit.runtime._checks import rules
-from clusterkit.runtime._checks.findings import RULES, Finding
+from clusterkit.runtime.release.checks import rules
+from clusterkit.runtime.release.checks.findings import RULES, Finding
 
 
 def finding(name: str, cluster: Any, manifest: Any) -> Finding | None:

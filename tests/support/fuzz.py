@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from hypothesis import strategies as st
 
-from clusterkit.runtime._worker.receive.validation import FIELDS, METHODS, SET_BY_WORKER
+from clusterkit.runtime.worker.receive.validation import FIELDS, METHODS, SET_BY_WORKER
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from celery import Celery, signals
 
-from clusterkit.runtime._worker.node import recycling, resize
+from clusterkit.runtime.worker.node import recycling, resize
 
 # Only the steps that manage the pool: clusterkit's consumer needs RabbitMQ.
 app = Celery("gpuapp")

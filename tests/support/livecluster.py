@@ -31,8 +31,8 @@ from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import app_environment, secrets
-from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.config.capabilities import fitted
 
 #: The name under which all live clusters build and install their releases, in `.cluster`.
 _RELEASES = ".live"

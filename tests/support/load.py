@@ -26,9 +26,9 @@ from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventual
 from redis import Redis
 
 from clusterkit.runtime import client
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 
 SOURCE = ROOT / "tests" / "apps" / "ledger"
 

@@ -28,18 +28,18 @@ from workernode import Node
 from clusterkit.extras.imports.importing import Report
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.queues import dead_letters, shovel
-from clusterkit.runtime._config import stops
-from clusterkit.runtime._queues.dead_message import DEAD, Selection
-from clusterkit.runtime._setup import configure, join
-from clusterkit.runtime._worker.admit.step import Answer, Policy
-from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.settle import deferral, republish
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import DEFERRED, SENT
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
-from clusterkit.runtime.services.flower.failure_index import Index, Job
+from clusterkit.runtime.core.config import stops
+from clusterkit.runtime.monitor.flower.failure_index import Index, Job
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, Selection
+from clusterkit.runtime.worker.admit.step import Answer, Policy
+from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime.worker.settle import deferral, republish
 
 QUEUE, OTHER, OLD = "cpu", "io", "old"
 DELAY, DELAYED = 2**10, "celery_delayed_10"

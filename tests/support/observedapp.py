@@ -15,7 +15,7 @@ from celery import Celery, signals
 from celery.exceptions import Ignore, Reject
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._worker.execute import batches
+from clusterkit.runtime.worker.execute import batches
 
 judged = batches.Batches.short_task
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from clusterkit.runtime._compat.registry import PATCHES
+from clusterkit.runtime.compat.registry import PATCHES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery-workarounds.md"
 _HEADER = """\
@@ -18,7 +18,7 @@ stock workers.
 A script in `findings/` shows a bug without clusterkit. Raise its pinned versions: it fails once the bug is
 fixed. Delete a patch when no supported version needs it.
 
-`make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py` and
+`make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py` and
 `tests/support/patchtable.py`.
 
 ## In the runtime library

@@ -21,12 +21,12 @@ from celery.worker import state, strategy
 from kombu import pools
 
 # Imported before any test, because they connect signals and apply patches only on their first import.
-import clusterkit.runtime._worker.consumer
-import clusterkit.runtime._worker.lifecycle  # noqa: F401
-from clusterkit.runtime._compat import registry
-from clusterkit.runtime._compat.monitoring import announcer
-from clusterkit.runtime._worker.execute import revokes
-from clusterkit.runtime._worker.node.reporter import Reporter
+import clusterkit.runtime.worker.consumer
+import clusterkit.runtime.worker.lifecycle  # noqa: F401
+from clusterkit.runtime.compat import registry
+from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.worker.execute import revokes
+from clusterkit.runtime.worker.node.reporter import Reporter
 
 Undo = Callable[[], object]
 
@@ -47,7 +47,7 @@ _ASSIGNED: Final = (
 )
 _CONTAINERS: Final = (dict, list, set, deque, bytearray)
 #: Its state is a running thread, which later tests use too.
-_KEPT: Final = "clusterkit.runtime._asyncio.event_loop"
+_KEPT: Final = "clusterkit.runtime.core.asyncio.event_loop"
 _MISSING: Final = object()
 
 

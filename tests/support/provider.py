@@ -33,7 +33,7 @@ from harness import WAIT_TIMEOUT, eventually, kill_all
 from ports import free_ports
 
 from clusterkit.ops.state.credentials import pki
-from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
+from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 #: The defaults of Amazon MQ's smallest RabbitMQ 4.2 cluster, from its developer guide.
 AMAZON: dict[str, object] = {

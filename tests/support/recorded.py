@@ -6,8 +6,8 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.runtime._history.queries import History
-from clusterkit.runtime._history.writer import Event, Writer
+from clusterkit.runtime.monitor.history.queries import History
+from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

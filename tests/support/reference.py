@@ -30,10 +30,10 @@ from clusterkit.ops.inventory.model import (
 )
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.runtime import errors as runtime_errors
-from clusterkit.runtime._checks import rules
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import ClusterkitError
-from clusterkit.runtime.services.metrics import METRICS
+from clusterkit.runtime.monitor.metrics import METRICS
+from clusterkit.runtime.release.checks import rules
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -369,7 +369,7 @@ _FINDINGS: Final = """\
 [`clusterkit check`](../howto/check.md), every deployment and `clusterkit-worker check` report these findings.
 An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
 stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
-say so. `make reference` generates this page from `deploy/clusterkit/runtime/_checks/rules/`.
+say so. `make reference` generates this page from `deploy/clusterkit/runtime/release/checks/rules/`.
 """
 
 

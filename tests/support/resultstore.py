@@ -19,8 +19,8 @@ from ports import free_ports
 from clusterkit.ops.config import result_acl
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.runtime._store import backend
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store import backend
 
 ROOT = Path(__file__).parents[2]
 PASSWORD = "a-password-for-all"

@@ -17,7 +17,7 @@ from celery import Celery, Task
 from celery.schedules import crontab
 from redbeat.schedules import rrule
 
-from clusterkit.runtime.services import confirmed_runs, schedule_reporter
+from clusterkit.runtime.scheduler import confirmed_runs, schedule_reporter
 
 vars(schedule_reporter).update(_MAX_PAUSE=0.5)
 vars(confirmed_runs).update(RETRY_INTERVAL=1, STOP_TIMEOUT=int(os.environ["STOP_TIMEOUT"]))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import textwrap
 from typing import Final
 
-from clusterkit.runtime._config import celery_settings as rules
+from clusterkit.runtime.core.config import celery_settings as rules
 
 _PAGE = """\
 # Celery settings
 
 Your app's value of a Celery setting applies, unless it breaks a guarantee. `clusterkit check` lists each
 overridden setting, with both values and the reason. The [guide](../howto/app-settings.md) explains
-the effects. `make reference` generates this page from `runtime/_config/celery_settings.py`.
+the effects. `make reference` generates this page from `runtime/core/config/celery_settings.py`.
 
 ## Mapped
 

@@ -28,7 +28,7 @@ from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
+from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 VARIABLE = "TEST_RABBITMQ"
 PORTS = ("amqp", "distribution", "management", "epmd")

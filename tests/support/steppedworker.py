@@ -21,13 +21,13 @@ from celery.exceptions import Reject, Retry
 from fuzz import Fuzzed
 from workernode import Node
 
-from clusterkit.runtime._compat.amqp import wire
-from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._util import server_waits
-from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.execute import batches
+from clusterkit.runtime.compat.amqp import wire
+from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.headers import ORIGIN
+from clusterkit.runtime.core import server_waits
+from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime.worker.execute import batches
 
 TIMEOUT = 60
 #: Task name -> its options. All tasks run `step`.

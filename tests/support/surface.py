@@ -22,13 +22,13 @@ from clusterkit.ops.cli.console import print_json
 from clusterkit.ops.inventory import schema
 from clusterkit.ops.inventory.model import Settings
 from clusterkit.runtime import __version__
-from clusterkit.runtime._asyncio import django_threads
-from clusterkit.runtime._builtin import calls
-from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._deploy import check
+from clusterkit.runtime.core.asyncio import django_threads
+from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.core.config import task_keys
+from clusterkit.runtime.monitor.metrics import METRICS
+from clusterkit.runtime.release import check
+from clusterkit.runtime.scheduler.schedule_reporter import Reporter
 from clusterkit.runtime.services import command as worker_command
-from clusterkit.runtime.services.metrics import METRICS
-from clusterkit.runtime.services.schedule_reporter import Reporter
 
 LIST: Final = ROOT / "deploy" / "surface.txt"
 #: The public modules, relative to `clusterkit.runtime`.
@@ -41,6 +41,7 @@ Surface = dict[str, set[str]]
 Entries = Iterator[tuple[str, list[str]]]
 _HEADER: Final = """\
 # The public surface (docs/support.md#stability). `make reference` generates this file; do not edit it.
+# A Python name that is not listed here is internal, with or without a leading underscore.
 # A line has an entry, then its properties. `[]` is a list's item, and `*` a key that is data.
 # A JSON field may be null or absent, and has no type here if the code does not show one.
 """

@@ -19,7 +19,7 @@ import time
 
 from celery import Celery
 
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime.configuration import protect
 
 
 def connected() -> tuple[ssl.SSLSocket, ssl.SSLSocket]:

@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/runtime/_config/capabilities.py
+../../../deploy/clusterkit/runtime/core/config/capabilities.py

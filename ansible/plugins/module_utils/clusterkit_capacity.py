@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/runtime/_util/capacity.py
+../../../deploy/clusterkit/runtime/util/capacity.py

@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/runtime/_util/quorum_members.py
+../../../deploy/clusterkit/runtime/monitor/quorum_members.py

@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/runtime/_util/rabbitmq_api.py
+../../../deploy/clusterkit/runtime/monitor/rabbitmq_api.py

@@ -13,8 +13,8 @@ from clusterkit.extras.cli import compare, drills, importing, lab
 from clusterkit.ops.cli import options
 from clusterkit.ops.cli.main import app, cluster_commands
 from clusterkit.ops.common import resources
-from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
+from clusterkit.runtime.util.pipes import is_read
 
 __all__ = ["app", "main", "parser"]
 

@@ -24,8 +24,8 @@ if __name__ == "__main__":
 
 from clusterkit.entry.main import main, parser
 from clusterkit.ops.common.makeflags import BOOLEANS, command_line_variables
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, report
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -10,21 +10,23 @@ app = configure(Celery("mycompany"))
 ```
 
 The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script` and
-`testing`.
+`testing`. All other modules are internal, although their names have no leading underscore.
 """
 
 from __future__ import annotations
 
 import importlib
 
+from clusterkit.runtime import former_names
+
 # Importing `typing` would add a fifth to the CPU time of `clusterkit-worker alive`.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from clusterkit.runtime._setup import configure
     from clusterkit.runtime.bulk import arguments, submit_many
     from clusterkit.runtime.client import connect, wait
+    from clusterkit.runtime.configuration import configure
     from clusterkit.runtime.errors import (
         BadInputError,
         ClusterkitError,
@@ -75,11 +77,13 @@ __version__ = "1.0.0rc3.dev0"
 _MODULES = {
     "ClusterExecutor": "executor",
     "arguments": "bulk",
-    "configure": "_setup",
+    "configure": "configuration",
     "connect": "client",
     "submit_many": "bulk",
     "wait": "client",
 }
+
+former_names.install()
 
 
 def __getattr__(name: str) -> Any:

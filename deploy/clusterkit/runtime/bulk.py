@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 import celery
 from celery import current_app, uuid
 
-from clusterkit.runtime._compat import internals
-from clusterkit.runtime._publish.frames import Maker
-from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
-from clusterkit.runtime._publish.producer import AMQP
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.core.publish.frames import Maker
+from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
+from clusterkit.runtime.core.publish.producer import AMQP
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
 
 if TYPE_CHECKING:

@@ -27,13 +27,9 @@ from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._compat import internals
-from clusterkit.runtime._compat.results.result_consumer import try_reading
-from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import configure, is_configured, join
-from clusterkit.runtime._store import backend
-from clusterkit.runtime._store.connection import describe_store, ping_store, store_addresses, store_client
-from clusterkit.runtime._util import causes
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compat.results.result_consumer import try_reading
+from clusterkit.runtime.configuration import configure, is_configured, join
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import (
     CONFIG_VARIABLE,
@@ -42,6 +38,10 @@ from clusterkit.runtime.contract.cluster_file import (
     ClusterFile,
 )
 from clusterkit.runtime.contract.headers import COPY_RESULT, extended
+from clusterkit.runtime.core import causes
+from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store.connection import describe_store, ping_store, store_addresses, store_client
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,

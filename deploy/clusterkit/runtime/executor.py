@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 from celery import Celery, current_app
 
 from clusterkit.runtime import client
-from clusterkit.runtime._builtin import calls
-from clusterkit.runtime._compat import internals
-from clusterkit.runtime._publish.dispatch import Chunk, Dispatcher
-from clusterkit.runtime._store import backend
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
+from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

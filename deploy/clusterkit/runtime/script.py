@@ -13,8 +13,7 @@ from amqp.exceptions import ChannelError
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import client
-from clusterkit.runtime._compat.monitoring import announcer
-from clusterkit.runtime._util.pipes import is_read
+from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import (
@@ -25,6 +24,7 @@ from clusterkit.runtime.errors import (
     RefusedError,
     report,
 )
+from clusterkit.runtime.util.pipes import is_read
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,7 +10,7 @@ from celery import Celery
 from celery_suite.app import app as suite_app
 
 from clusterkit.runtime import client
-from clusterkit.runtime._store import backend
+from clusterkit.runtime.core.store import backend
 
 
 @pytest.fixture(scope="session")

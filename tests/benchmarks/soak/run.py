@@ -28,11 +28,11 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
-from clusterkit.runtime._history import schema
-from clusterkit.runtime._history.queries import Filter, History
-from clusterkit.runtime._history.tasks import UNFINISHED
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.queries import Filter, History
+from clusterkit.runtime.monitor.history.tasks import UNFINISHED
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.soak.ledger import FAILURES, Ledger, Runs
 from tests.benchmarks.soak.record import Record, Sample, Step

@@ -22,7 +22,7 @@ from ansible.module_utils.clusterkit_programs import Layout
 from ansible.module_utils.clusterkit_supervisor import Supervisor
 from harness import eventually
 
-from clusterkit.runtime._deploy.environment import VARIABLE, packed
+from clusterkit.runtime.release.environment import VARIABLE, packed
 
 Call = Callable[..., dict[str, Any]]
 

@@ -18,7 +18,7 @@ from clusterkit.ops.queues import files
 from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.state.credentials import vault
 from clusterkit.ops.state.sharing.host_agent import Agent
-from clusterkit.runtime._history.writer import Writer
+from clusterkit.runtime.monitor.history.writer import Writer
 
 
 @pytest.fixture

@@ -24,8 +24,8 @@ ENVIRONMENTS = {
         [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["scheduler"]],
         (
             "celery.apps.worker celery.apps.beat celery.concurrency.prefork celery.concurrency.thread"
-            " ._worker.consumer ._worker.degraded ._worker.execute.asyncio_pool ._deploy.hook"
-            " ._deploy.manifest .services.scheduler .services.deadletter_notifier"
+            " .worker.consumer .worker.degraded .worker.execute.asyncio_pool .release.hook"
+            " .release.manifest .scheduler.scheduler .services.deadletter_notifier"
         ),
     ),
     "monitor": (helpers._PACKAGES, "flower.command .app .services.exporter .services.flower"),

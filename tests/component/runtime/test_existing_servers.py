@@ -19,13 +19,13 @@ from livecluster import LiveCluster
 from relay import Relay
 from resultstore import cluster_file, error_count
 
-from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher
-from clusterkit.runtime._publish import pipeline
-from clusterkit.runtime._publish import producer as publish
-from clusterkit.runtime._setup import configure, join
-from clusterkit.runtime._store import backend
-from clusterkit.runtime._store.connection import NotConfirmedError
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime.configuration import configure, join
+from clusterkit.runtime.core.publish import pipeline
+from clusterkit.runtime.core.publish import producer as publish
+from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store.connection import NotConfirmedError
 from clusterkit.runtime.errors import MessageTooLargeError
 
 

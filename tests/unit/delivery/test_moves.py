@@ -28,16 +28,16 @@ from movers import BODY, DEATH, DELAY, DELAYED, OF_NEXT_RELEASE, OLD, OTHER, QUE
 
 from clusterkit.extras.imports import importing
 from clusterkit.ops.queues import dead_letters, dump, files, shovel
-from clusterkit.runtime._publish import producer
-from clusterkit.runtime._queues import messages
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
-from clusterkit.runtime._util import backoff
-from clusterkit.runtime._worker.settle import deferral, failed_tasks, republish
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import DEFERRED, FAILURE, REDELIVERED, SENT
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
+from clusterkit.runtime.core import backoff
+from clusterkit.runtime.core.publish import producer
 from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
+from clusterkit.runtime.monitor.queues import messages
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
+from clusterkit.runtime.worker.settle import deferral, failed_tasks, republish
 
 MOVED = ["confirm", "ack"]
 TIMEOUTS = (

@@ -20,12 +20,12 @@ from oldbroker import OldBroker
 from clusterkit.ops.queues import dead_letters, sources
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.transport import connected
-from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
-from clusterkit.runtime.services.exporter import Broker
-from clusterkit.runtime.services.flower.failure_index import INDEXES, Index
-from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.exporter import Broker
+from clusterkit.runtime.monitor.flower.failure_index import INDEXES, Index
+from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, Selection, Source
 
 LIMIT = 3
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": LIMIT}

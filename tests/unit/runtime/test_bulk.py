@@ -11,9 +11,9 @@ from celery import Celery
 from kombu.exceptions import EncodeError
 
 from clusterkit.runtime import bulk
-from clusterkit.runtime._publish.pipeline import Message
-from clusterkit.runtime._setup import protect
 from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError, submit_many
+from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.core.publish.pipeline import Message
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError
 
 

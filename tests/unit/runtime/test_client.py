@@ -22,8 +22,8 @@ from harness import WAIT_TIMEOUT
 from resultstore import Store, cluster_file, running
 
 from clusterkit.runtime import client
-from clusterkit.runtime._publish.frames import CapturingProducer
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.core.publish.frames import CapturingProducer
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,

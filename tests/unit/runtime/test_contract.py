@@ -15,8 +15,8 @@ import pytest
 
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime import contract
-from clusterkit.runtime._config.app_setup import APP_FOLDER
 from clusterkit.runtime.contract import headers, manifest, node_file, replies, store_keys
+from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
 ROOT = Path(__file__).parents[3]
 
@@ -87,11 +87,13 @@ def test_commands_name_only_modules_that_older_releases_have() -> None:
     """After a rollback, this version's service definitions and hooks run in an older release."""
     files = [*ROOT.glob("deploy/clusterkit/ops/**/*.py"), *ROOT.glob("ansible/library/*.py")]
     files += ROOT.glob("deploy/clusterkit/extras/**/*.py")
+    files.append(ROOT / "compose/images/worker/celery")
+    files.remove(ROOT / "deploy/clusterkit/ops/dev/launcher.py")  # `dev` first replaces an older release
     pattern = r'(?:"|-m |--app )clusterkit\.runtime\.([\w.]+)'
     named = {name for file in files for name in re.findall(pattern, file.read_text())}
     assert named == {
-        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "_setup", "app"),
-        *("_worker.consumer", "_worker.execute.asyncio_pool"),
+        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "app"),
+        "_worker.execute.asyncio_pool",
         *("services.deadletter_notifier", "services.entry", "services.exporter"),
     }
     assert [name for name in named if not find_spec(f"clusterkit.runtime.{name}")] == []

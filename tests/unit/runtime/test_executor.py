@@ -11,9 +11,9 @@ import pytest
 from celery import Celery
 
 from clusterkit.runtime import client, configure
-from clusterkit.runtime._publish.dispatch import Dispatcher
-from clusterkit.runtime._store import backend
 from clusterkit.runtime.bulk import Submission, submit_many
+from clusterkit.runtime.core.publish.dispatch import Dispatcher
+from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.executor import CallFuture, ClusterExecutor, _Calls, _Mapped, _Submitted, _Work
 from tasks import compute

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-WATCHDOG = Path(__file__).parents[3] / "deploy" / "clusterkit" / "runtime" / "_util" / "watchdog.py"
+WATCHDOG = Path(__file__).parents[3] / "deploy" / "clusterkit" / "runtime" / "util" / "watchdog.py"
 
 
 def test_the_watchdog_imports_neither_typing_nor_subprocess() -> None:

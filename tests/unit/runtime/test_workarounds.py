@@ -11,7 +11,7 @@ from pkgutil import resolve_name
 import patchtable
 import pytest
 
-from clusterkit.runtime._compat import registry
+from clusterkit.runtime.compat import registry
 from clusterkit.runtime.errors import ClusterkitError
 
 ROOT = Path(__file__).parents[3]
@@ -31,7 +31,7 @@ def test_generated_page_is_up_to_date() -> None:
 
 @pytest.mark.parametrize("patch", registry.PATCHES, ids=lambda patch: patch.function)
 def test_patch_names_a_function_and_a_test_that_exist(patch: registry.Patch, test_names: set[str]) -> None:
-    assert callable(resolve_name(f"clusterkit.runtime._compat.{patch.function}"))
+    assert callable(resolve_name(f"clusterkit.runtime.compat.{patch.function}"))
     assert patch.test in test_names
     assert patch.versions
     patch.check()
@@ -65,7 +65,7 @@ def assigned_library_names(path: Path) -> set[str]:
 
 def test_the_page_lists_the_patches_outside_the_registry() -> None:
     registered = {
-        RUNTIME / "_compat" / f"{patch.function.partition(':')[0].replace('.', '/')}.py"
+        RUNTIME / "compat" / f"{patch.function.partition(':')[0].replace('.', '/')}.py"
         for patch in registry.PATCHES
     }
     modules = {*RUNTIME.parent.rglob("*.py"), *(ROOT / "ansible").rglob("*.py")} - registered
@@ -92,9 +92,9 @@ def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:
 @pytest.mark.parametrize(
     ("pattern", "allowed_in"),
     [
-        (r"noqa:.*SLF001", None),  # ruff allows private access in _compat, and refuses it elsewhere
-        (r"\b(?:get|set|has)attr\([^,]+, \"_[a-z]", "_compat"),
-        (r"from (?:amqp|billiard|celery|kombu|redbeat|redis)\S* import .*\b_[a-z]", "_compat"),
+        (r"noqa:.*SLF001", None),  # ruff allows private access in compat, and refuses it elsewhere
+        (r"\b(?:get|set|has)attr\([^,]+, \"_[a-z]", "compat"),
+        (r"from (?:amqp|billiard|celery|kombu|redbeat|redis)\S* import .*\b_[a-z]", "compat"),
         (r"cell_contents|getclosurevars|__closure__", None),
         (r"consumer: Any\b", None),
     ],

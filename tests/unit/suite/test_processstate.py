@@ -9,8 +9,8 @@ import pytest
 from celery import Celery, _state, signals
 from flower.events import Events
 
-from clusterkit.runtime._compat import registry
-from clusterkit.runtime._store import history
+from clusterkit.runtime.compat import registry
+from clusterkit.runtime.core.store import history
 
 
 @pytest.mark.parametrize("turn", [1, 2])

@@ -14,10 +14,10 @@ from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from clusterkit.extras.imports.import_cluster import ClusterImport

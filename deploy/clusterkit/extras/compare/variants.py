@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from clusterkit.ops.inventory.model import AUTO_CONCURRENCY, POOLS, Pool
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

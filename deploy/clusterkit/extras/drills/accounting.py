@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.extras.drills.publish_log import SPECIAL, task_id
-from clusterkit.runtime._builtin.drill import ON_PURPOSE
+from clusterkit.runtime.core.builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

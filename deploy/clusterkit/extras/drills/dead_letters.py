@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from clusterkit.extras.drills.publish_log import id_prefix
 from clusterkit.ops.queues.dead_letters import sole_reader
 from clusterkit.ops.queues.transport import connected
-from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -6,10 +6,10 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._builtin import drill
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.builtin import drill
+from clusterkit.runtime.core.store.connection import store_client
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

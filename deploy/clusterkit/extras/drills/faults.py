@@ -17,8 +17,8 @@ from clusterkit.extras.drills import (
 )
 from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable

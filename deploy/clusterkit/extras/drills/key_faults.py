@@ -11,7 +11,7 @@ from clusterkit.extras.drills.fault_actions import pool_child
 from clusterkit.extras.drills.publish_log import SPECIAL, task_id
 from clusterkit.ops.build.images import until
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.runtime._builtin import drill
+from clusterkit.runtime.core.builtin import drill
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -21,16 +21,16 @@ from clusterkit.extras.drills.publish_log import SPECIAL, PublishLog, task_id
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import reachability
 from clusterkit.runtime import client, configure
-from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._publish.frames import Maker
-from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
+from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.core.publish.frames import Maker
+from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import RefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from clusterkit.runtime._builtin.drill import Kind
+    from clusterkit.runtime.core.builtin.drill import Kind
 
 #: Maximum publishes per thread and second: one takes a few milliseconds, up to 50 on a busy machine.
 _PER_THREAD: Final = 10

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime.core.builtin.drill import DRILL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -15,15 +15,15 @@ from clusterkit.extras.drills.fault_actions import broker_node, rolling_release
 from clusterkit.extras.drills.malformed import KINDS, content
 from clusterkit.extras.drills.publish_log import SPECIAL, task_id
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._store import revokes as revoked
+from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.core.store import revokes as revoked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from clusterkit.extras.drills.context import FaultContext
-    from clusterkit.runtime._builtin.drill import Kind
+    from clusterkit.runtime.core.builtin.drill import Kind
 
 #: Messages of each special kind.
 _MESSAGES: Final = 3

@@ -12,7 +12,7 @@ from celery.schedules import schedule
 from redbeat import RedBeatSchedulerEntry
 from redbeat.schedulers import get_redis
 
-from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime.core.builtin.drill import DRILL
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

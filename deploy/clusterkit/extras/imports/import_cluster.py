@@ -25,22 +25,22 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import existing, secrets
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.ops.state.records import releases
-from clusterkit.runtime._checks import review
-from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import NODE, ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_addresses, store_client
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
     ClusterUnreachableError,
     InterruptedByUserError,
 )
+from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,9 +9,9 @@ from kombu.serialization import registry
 
 from clusterkit.ops.queues import waiting
 from clusterkit.ops.state.records import releases
-from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.parameters import Parameters
+from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

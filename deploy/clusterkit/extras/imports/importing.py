@@ -28,15 +28,15 @@ from clusterkit.ops.queues.transport import Publisher, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state.lock import audited
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
-from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import priority_order
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, InterruptedByUserError
+from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.util.plurals import counted
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -21,8 +21,8 @@ from clusterkit.ops.build import plain_folder, project, repository
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
-from clusterkit.runtime._config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

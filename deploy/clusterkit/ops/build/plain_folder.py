@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.build import project
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._config.app_setup import APP_FOLDER
+from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

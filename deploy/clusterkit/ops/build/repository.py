@@ -7,7 +7,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -22,7 +22,7 @@ from clusterkit.ops.build.packages import CompileError, Fetcher
 from clusterkit.ops.build.resolver import Resolver, pins
 from clusterkit.ops.build.wheels import metadata, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._config.app_setup import SETTINGS_FILE, SETTINGS_PACKAGE
+from clusterkit.runtime.core.config.app_setup import SETTINGS_FILE, SETTINGS_PACKAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

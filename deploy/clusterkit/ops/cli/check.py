@@ -13,8 +13,8 @@ from clusterkit.ops.cli.options import ClusterName, Json  # noqa: TC001 - typer 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import loader, project_root
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.util.plurals import counted
 
 _STYLES: Final = {"error": "bold red", "warning": "bold yellow", "info": "bold", "accepted": "bold dim"}
 
@@ -42,7 +42,7 @@ def check(
       clusterkit check --json | jq -r '.findings[].id'
     """
     from clusterkit.ops.operations.deploy import check
-    from clusterkit.runtime._checks.report import GENERAL, REFERENCE
+    from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE
 
     project_root.check_owns(options.ROOT, cluster)
     loaded = loader.load(cluster, options.ROOT)  # `options.load` would read the hosts' state

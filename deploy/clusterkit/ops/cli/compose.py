@@ -20,8 +20,8 @@ from clusterkit.ops.cli.options import (
 )
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.errors import BadInputError, NoClusterError
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

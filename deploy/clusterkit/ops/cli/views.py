@@ -17,9 +17,9 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.state.sharing import host_ssh
-from clusterkit.runtime._util.durations import duration
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -33,7 +33,7 @@ from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:

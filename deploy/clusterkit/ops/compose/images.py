@@ -19,8 +19,8 @@ from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseErr
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
-from clusterkit.runtime._deploy.environment import VARIABLE
+from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE
+from clusterkit.runtime.release.environment import VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -213,7 +213,7 @@ def manifest(cluster: Cluster, image: str, environment: AppEnvironment) -> Manif
 def run_hook(network: str, image: str, order: str) -> str:
     """Run a deployment hook, such as a database migration, in a container of ``image``. Return its output.
 
-    ``order`` describes the hook, and is passed to `clusterkit.runtime._deploy.hook` on stdin. If ``network``
+    ``order`` describes the hook, and is passed to `clusterkit.runtime.release.hook` on stdin. If ``network``
     does not exist yet, the container uses Docker's default bridge network.
     """
     exists = images.docker("network", "ls", "--quiet", "--filter", f"name=^{network}$")

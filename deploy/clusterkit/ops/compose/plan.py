@@ -18,9 +18,9 @@ from clusterkit.ops.compose import images
 from clusterkit.ops.config.roles import flower, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.inventory.model import Host, WorkerNode
-from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import broker_versions
-from clusterkit.runtime._config.capabilities import parts
+from clusterkit.runtime.core.config.capabilities import parts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping

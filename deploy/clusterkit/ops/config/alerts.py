@@ -10,10 +10,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
-from clusterkit.runtime._queues.health import FAILED_RUNS
-from clusterkit.runtime._util.host_capacity import FULL_BYTES, FULL_SHARE
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.queues.health import FAILED_RUNS
+from clusterkit.runtime.util.host_capacity import FULL_BYTES, FULL_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

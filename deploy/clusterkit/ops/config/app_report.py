@@ -1,12 +1,12 @@
-"""Apply the compatibility report (`runtime._checks.report`) to a deployment."""
+"""Apply the compatibility report (`runtime.release.checks.report`) to a deployment."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._checks.findings import RULES
-from clusterkit.runtime._checks.report import GENERAL, REFERENCE, Report
+from clusterkit.runtime.release.checks.findings import RULES
+from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE, Report
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.runtime._config.capabilities import TABLE, parts
+from clusterkit.runtime.core.config.capabilities import TABLE, parts
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files
-from clusterkit.runtime._config import url_variables
-from clusterkit.runtime._store.connection import store_addresses
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
+from clusterkit.runtime.core.config import url_variables
+from clusterkit.runtime.core.store.connection import store_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,11 +28,11 @@ _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"
 #: The loader and the modules that it imports.
 _COPIED: Final = (
-    *("_compat/app/loader", "_compat/app/bindings", "_compat/app/targets"),
+    *("compat/app/loader", "compat/app/bindings", "compat/app/targets"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
-    *("_compat/app/refusals", "contract/app_queues", "contract/notices"),
+    *("compat/app/refusals", "contract/app_queues", "contract/notices"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
-    *("_compat/monitoring/announcer", "_compat/monitoring/inspector"),
+    *("compat/monitoring/announcer", "compat/monitoring/inspector"),
 )
 #: How those files import each other. Their copies share one package.
 _IMPORT: Final = re.compile(r"^from clusterkit\.runtime\.[\w.]+ ", re.MULTILINE)

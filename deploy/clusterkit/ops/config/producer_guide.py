@@ -5,7 +5,7 @@ from __future__ import annotations
 from string import Template
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime.core.builtin.probe import PROBE
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Producer

@@ -1,7 +1,7 @@
 """ACL rules for the users of the result store, in the syntax of Valkey's and Redis's ``ACL SETUSER``.
 
 Parentheses enclose a selector, whose commands are allowed only on the selector's own keys and channels.
-``tests/component/runtime/store/test_backend.py`` tests allowed and denied operations against a real server.
+``tests/component/runtime/core/store/test_backend.py`` tests allowed and denied operations on a real server.
 """
 
 from __future__ import annotations

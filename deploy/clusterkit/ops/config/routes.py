@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
-from clusterkit.runtime._checks import review
-from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._deploy import import_error
+from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.release import import_error
+from clusterkit.runtime.release.checks import review
 
 if TYPE_CHECKING:
     from collections.abc import Callable

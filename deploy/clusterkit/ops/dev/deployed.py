@@ -18,9 +18,9 @@ from supervisor.xmlrpc import Faults, SupervisorTransport
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.dev.launcher import SLOT
 from clusterkit.ops.state.dev_session import APP_SERVICES
-from clusterkit.runtime._config.app_setup import SOURCE_VARIABLE
-from clusterkit.runtime._deploy import environment as app_environment
-from clusterkit.runtime._deploy import launch
+from clusterkit.runtime.core.config.app_setup import SOURCE_VARIABLE
+from clusterkit.runtime.release import environment as app_environment
+from clusterkit.runtime.release import launch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -27,7 +27,11 @@ _ENTRY_POINT: Final = "clusterkit.runtime.services.entry:app"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
 #: None of these imports the app.
-_PRELOADED: Final = ("celery.bin.celery", "clusterkit.runtime._setup", "clusterkit.runtime._worker.consumer")
+_PRELOADED: Final = (
+    "celery.bin.celery",
+    "clusterkit.runtime.configuration",
+    "clusterkit.runtime.worker.consumer",
+)
 
 
 def check(name: str, source: str) -> None:
@@ -37,8 +41,8 @@ def check(name: str, source: str) -> None:
     """
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
-    from clusterkit.runtime._deploy.manifest import manifest, own_output  # noqa: PLC0415
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
+    from clusterkit.runtime.release.manifest import manifest, own_output  # noqa: PLC0415
 
     os.environ["CLUSTERKIT_APP"] = name
     with own_output() as output:

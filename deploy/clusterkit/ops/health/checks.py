@@ -21,9 +21,9 @@ from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.remote import replies, session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._checks.rules import delivery
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.release.checks.rules import delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping

@@ -23,10 +23,7 @@ from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
-from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import configure, join, set_publish_deadline
-from clusterkit.runtime._store import forecast, timetable
-from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.configuration import configure, join, set_publish_deadline
 from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
@@ -34,7 +31,10 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
+from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor import forecast, timetable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

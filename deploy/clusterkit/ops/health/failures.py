@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from redis.exceptions import RedisError
 
 from clusterkit.ops.health.facts import STORE_TIMEOUT
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

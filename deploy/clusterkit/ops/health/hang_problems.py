@@ -6,9 +6,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, killed_repeatedly
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -23,10 +23,10 @@ from clusterkit.ops.health import problems
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.secrets import METRICS_USER
-from clusterkit.runtime._queues.health import replicas_in_sync
-from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
+from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor.queues.health import replicas_in_sync
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

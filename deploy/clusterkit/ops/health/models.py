@@ -47,13 +47,13 @@ class NodeStatus:
     """Whether the node was replaced and is only finishing its running tasks."""
     stuck: Leaks = field(default_factory=Leaks)
     replaced: dict[str, int] = field(default_factory=dict)
-    """Number of recycled pool processes, by reason (``_worker.node.recycling``)."""
+    """Number of recycled pool processes, by reason (``worker.node.recycling``)."""
     sizing: Sizing = field(default_factory=Sizing)
     degraded: Degradation = field(default_factory=Degradation)
     pauses: PauseState = field(default_factory=PauseState)
     """Empty if the node cannot pause a queue."""
     failed_safeguards: dict[str, str] = field(default_factory=dict)
-    """Safeguard, such as "the watchdog" -> why it did not start (``_util.safeguards``)."""
+    """Safeguard, such as "the watchdog" -> why it did not start (``util.safeguards``)."""
     incompatible: dict[str, str] = field(default_factory=dict)
     """Task name -> why the node deferred one of its messages for another release, in the last minute."""
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import MessageNacked
 
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._queues.pausing import obstacle, sync_pauses
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
+from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.errors import PublishTimeoutError
+from clusterkit.runtime.monitor.queues.pausing import obstacle, sync_pauses
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -16,11 +16,11 @@ from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.ops.state.records import deployed, drain_marks, releases
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime._queues.health import list_names, of_broker
-from clusterkit.runtime._queues.pausing import UNSUPPORTED
-from clusterkit.runtime._util.tested import describe_tested
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.monitor.queues.health import list_names, of_broker
+from clusterkit.runtime.monitor.queues.pausing import UNSUPPORTED
+from clusterkit.runtime.util.tested import describe_tested
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -13,15 +13,15 @@ from clusterkit.ops.health.problems import restart, restart_broker, up
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.definitions import due_bypasses
 from clusterkit.ops.remote.replies import listening
-from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._queues import health
-from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime._util.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, REVOKES
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.core.config.capabilities import fitted
+from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.quorum_members import REDUNDANT, UNKNOWN
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator

@@ -9,9 +9,9 @@ from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.problems import restart
-from clusterkit.runtime._queues.health import list_names, of_schedule
 from clusterkit.runtime.contract.schedule_keys import CRASH, DUE, EPOCH, LOCK, PREFIX
-from clusterkit.runtime.services.scheduler import last_run_in_future
+from clusterkit.runtime.monitor.queues.health import list_names, of_schedule
+from clusterkit.runtime.scheduler.scheduler import last_run_in_future
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -24,7 +24,7 @@ from clusterkit.ops.health.models import RETIRING, TIMED_OUT, UNREACHABLE, Hosts
 from clusterkit.ops.health.problems import GROUP_SERVICES
 from clusterkit.ops.remote.playbook import Task
 from clusterkit.ops.state import dev_session
-from clusterkit.runtime._util import host_capacity
+from clusterkit.runtime.util import host_capacity
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -10,7 +10,7 @@ from clusterkit.ops.config.sizes import MIB
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.remote import logs
-from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime.monitor.durations import duration
 
 if TYPE_CHECKING:
     from clusterkit.ops.health.facts import Facts

@@ -23,8 +23,8 @@ from clusterkit.ops.init.translate import Translation, translate
 from clusterkit.ops.inventory.model.app import checked_source, locations
 from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
-from clusterkit.runtime._checks.rules import every
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.release.checks.rules import every
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from clusterkit.ops.inventory.strict import Model, none_as_empty
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime._config import url_variables
+from clusterkit.runtime.core.config import url_variables
 
 #: Keys that define the app's environment variables, at the top level and in each worker node.
 APP_VARIABLES: Final = ("environment", "secrets")

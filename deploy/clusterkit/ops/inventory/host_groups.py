@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.inventory.model import GROUPS, Group, Host
 from clusterkit.ops.inventory.model.cluster import OPTIONAL_GROUPS
 from clusterkit.ops.inventory.yaml_source import Position, Problem
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

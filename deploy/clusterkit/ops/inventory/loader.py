@@ -24,8 +24,8 @@ from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
 from clusterkit.runtime import __version__
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import NoClusterError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -16,7 +16,7 @@ from clusterkit.ops.inventory.model import (
     WorkerNode,
 )
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable

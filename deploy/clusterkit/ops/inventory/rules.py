@@ -19,8 +19,8 @@ from clusterkit.ops.inventory.model.ports import default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
 from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
 from clusterkit.ops.inventory.yaml_source import format_path
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -15,12 +15,12 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import listeners
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import existing
-from clusterkit.runtime._queues.pausing import obstacle, save, sync_pauses
-from clusterkit.runtime._store.replication import wait_for_replica
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.store.replication import wait_for_replica
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues.pausing import obstacle, save, sync_pauses
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from redbeat.decoder import RedBeatJSONDecoder
 
-from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX, STATICS
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
+from clusterkit.runtime.core.store.replication import wait_for_replica
 
 if TYPE_CHECKING:
     import redis

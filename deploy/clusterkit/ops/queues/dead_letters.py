@@ -28,14 +28,9 @@ from clusterkit.ops.queues.transport import (
 )
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
-from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source, readable
-from clusterkit.runtime._queues.health import list_names
-from clusterkit.runtime._queues.messages import MAX_PREFETCH, check_delivery_limit
-from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
-from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -43,6 +38,25 @@ from clusterkit.runtime.errors import (
     InterruptedByUserError,
     UnknownTaskError,
 )
+from clusterkit.runtime.monitor.queues.dead_message import (
+    DEAD,
+    FAILURES,
+    DeadLetter,
+    Selection,
+    Source,
+    readable,
+)
+from clusterkit.runtime.monitor.queues.health import list_names
+from clusterkit.runtime.monitor.queues.messages import MAX_PREFETCH, check_delivery_limit
+from clusterkit.runtime.monitor.queues.replay import (
+    Destination,
+    Replayed,
+    Report,
+    Results,
+    announce,
+    with_reasons,
+)
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence

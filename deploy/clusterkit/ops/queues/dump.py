@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
-    from clusterkit.runtime._queues.replay import Report
+    from clusterkit.runtime.monitor.queues.replay import Report
 
 #: The number of messages to sync to disk before acknowledging them.
 _BATCH: Final = 500

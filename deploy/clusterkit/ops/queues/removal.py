@@ -13,12 +13,12 @@ from clusterkit.ops.queues import shovel
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
-from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable

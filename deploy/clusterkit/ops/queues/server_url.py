@@ -14,8 +14,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError
 
-from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -26,11 +26,11 @@ from kombu.utils import json
 
 from clusterkit.ops.queues.server_url import TIMEOUT
 from clusterkit.ops.queues.transport import Message, Publisher
-from clusterkit.runtime._config.celery_settings import SOCKET_SETTINGS
-from clusterkit.runtime._util import rabbitmq_api
 from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.headers import UNREADABLE
+from clusterkit.runtime.core.config.celery_settings import SOCKET_SETTINGS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.monitor import rabbitmq_api
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

@@ -18,11 +18,11 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES
 from clusterkit.runtime import configure
-from clusterkit.runtime._queues.messages import Message, Publisher, Reader, SoleReader, check_queue
-from clusterkit.runtime._setup import join, tolerate_unreadable_messages
+from clusterkit.runtime.configuration import join, tolerate_unreadable_messages
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues.messages import Message, Publisher, Reader, SoleReader, check_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -20,16 +20,16 @@ from clusterkit.ops.queues.dump import INTERNAL_QUEUES
 from clusterkit.ops.queues.transport import check_queue, connected
 from clusterkit.ops.remote import replies, session
 from clusterkit.ops.remote.management import STATS_DELAY
-from clusterkit.runtime._queues.dead_message import DeadLetter
-from clusterkit.runtime._store import rejections
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.replies import CALLS_COMMAND, HeldCalls
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

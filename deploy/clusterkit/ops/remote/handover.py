@@ -15,9 +15,9 @@ from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._queues.pausing import UNSUPPORTED
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.monitor.queues.pausing import UNSUPPORTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

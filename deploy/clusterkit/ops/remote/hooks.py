@@ -17,9 +17,9 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.credentials.app_environment import COMMON, secret_names
-from clusterkit.runtime._config.app_setup import UMASK_VARIABLE
-from clusterkit.runtime._deploy.hook import CommandResult, HookOrder
+from clusterkit.runtime.core.config.app_setup import UMASK_VARIABLE
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
+from clusterkit.runtime.release.hook import CommandResult, HookOrder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -39,7 +39,7 @@ _ENTRY = re.compile(r"(?:\[|\{\"time\": \")(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d[,.
 
 # The start of a stack that `faulthandler` dumps. It names no process, so it belongs to no entry.
 _DUMP = "Fatal Python error:"
-# As in `clusterkit.runtime._util.task_ids`.
+# As in `clusterkit.runtime.monitor.task_ids`.
 _SHORT_ID = re.compile(r"[0-9a-f-]{8,31}")
 
 # Maximum lines per entry, enough for a traceback.

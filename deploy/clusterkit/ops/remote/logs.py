@@ -13,9 +13,9 @@ from celery import states
 from rich.text import Text
 
 from clusterkit.ops.remote import playbook, session
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -75,7 +75,7 @@ def show_task(  # noqa: PLR0913 - options by name
         BadInputError: no host has a service of that name.
         ClusterUnreachableError: the logs of a host are missing, or the result store does not answer.
     """
-    from clusterkit.runtime._store import task_info  # noqa: PLC0415 - imports redis-py
+    from clusterkit.runtime.monitor import task_info  # noqa: PLC0415 - imports redis-py
 
     outcome = (fetch or _fetch)(cluster, service, entries, {}, task_id)
     results = _checked(cluster, outcome, service, console)

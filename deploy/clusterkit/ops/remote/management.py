@@ -14,10 +14,10 @@ from urllib.parse import quote
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE
-from clusterkit.runtime._queues.statistics import Node, Queue
-from clusterkit.runtime._util import quorum_members
-from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor import quorum_members
+from clusterkit.runtime.monitor.queues.statistics import Node, Queue
+from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

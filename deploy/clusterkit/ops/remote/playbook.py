@@ -32,9 +32,9 @@ from clusterkit.ops.state import identity, lock
 from clusterkit.ops.state.credentials import existing
 from clusterkit.ops.state.credentials.app_environment import secret_names
 from clusterkit.ops.state.sharing import shared
-from clusterkit.runtime._deploy.environment import text_of, unpacked
-from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
+from clusterkit.runtime.release.environment import text_of, unpacked
+from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -83,7 +83,7 @@ def store_master(cluster: Cluster) -> str:
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
     """
-    from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
+    from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 
     if not cluster.sentinel:
         return next(iter(cluster.group("results")), "")
@@ -97,7 +97,7 @@ def store(cluster: Cluster) -> Iterator[Redis]:
     """Yield a client of the result store. Raise `ClusterUnreachableError` if one of its commands fails."""
     from redis.exceptions import RedisError
 
-    from clusterkit.runtime._store.connection import store_client
+    from clusterkit.runtime.core.store.connection import store_client
 
     file = ClusterFile.load(cluster.operator_file)
     try:
@@ -118,7 +118,7 @@ def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
         ClusterUnreachableError: the result store does not answer.
     """
     from clusterkit.ops.remote import pages
-    from clusterkit.runtime._store import task_info
+    from clusterkit.runtime.monitor import task_info
 
     with store(cluster) as client:
         whole = task_info.whole_id(client, task_id)

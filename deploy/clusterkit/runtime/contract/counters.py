@@ -400,7 +400,7 @@ class Report:
     sizing: dict[str, float] | None = None
     """With autosizing: `need` (slots wanted), `capacity` (slots possible), `since` (last resize time)."""
     host: dict[str, float] | None = None
-    """The host's free capacity (`_util.host_capacity`)."""
+    """The host's free capacity (`util.host_capacity`)."""
     blocked: float | None = None
     """The seconds for which async tasks have blocked the event loop of the main process, if it has one."""
     running: dict[str, int] = field(default_factory=dict)

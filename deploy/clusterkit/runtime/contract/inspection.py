@@ -1,7 +1,7 @@
 """The read-only control commands of a producer, which may not use Celery's control exchanges.
 
 The command goes through the task exchange. RabbitMQ checks its routing key, and the worker decides which
-commands that key allows (`_worker.node.inspection`). The replies go to a queue that only the caller's
+commands that key allows (`worker.node.inspection`). The replies go to a queue that only the caller's
 connection can use, under a random key. docs/decisions/0007-tls-and-permissions.md has the alternatives.
 
 This file must not import clusterkit: `producer export` copies it into programs that have only Celery.

@@ -1,4 +1,4 @@
-"""The manifest: what `_deploy.manifest` finds out about an app by importing it.
+"""The manifest: what `release.manifest` finds out about an app by importing it.
 
 A release answers with its own version of clusterkit, so after a rollback a newer key may be missing.
 """

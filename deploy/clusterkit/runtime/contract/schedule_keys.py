@@ -15,7 +15,7 @@ STATICS: Final = f"{PREFIX}:statics"
 ROWS: Final = f"{PREFIX}:rows"
 #: The active scheduler's lock. It expires 30 s after its last renewal.
 LOCK: Final = f"{PREFIX}:lock"
-#: For `_store.timetable`: the scheduler's report, the requests to run an entry, and the answers' prefix.
+#: For `monitor.timetable`: the scheduler's report, the requests to run an entry, and the answers' prefix.
 REPORT, REQUESTS, ANSWER = f"{PREFIX}:report", f"{PREFIX}:requests", f"{PREFIX}:answer:"
 #: The class name of the exception that ended a scheduler, until a scheduler has completed a tick.
 CRASH: Final = f"{PREFIX}:crash"

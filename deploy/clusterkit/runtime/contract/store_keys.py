@@ -35,9 +35,9 @@ EXECUTIONS: Final = "clusterkit:executions:"
 REJECTIONS: Final = f"{EXECUTIONS}rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.
 SETTLED: Final = f"{EXECUTIONS}deaths:"
-#: Prefix of the records of attempts and workflows (`_store.history`).
+#: Prefix of the records of attempts and workflows (`core.store.history`).
 HISTORY: Final = f"{EXECUTIONS}history:"
-#: Prefix of the leases on task keys (`_store.leases`).
+#: Prefix of the leases on task keys (`core.store.leases`).
 LEASES: Final = f"{EXECUTIONS}key:"
 #: Prefix of the schedules of cluster-wide rate limits. `Rate.name_of` follows.
 RATES: Final = f"{EXECUTIONS}rate:"

@@ -1,1 +1,1 @@
-"""Long-running services: the beat scheduler, the Prometheus exporter and the handler of dead letters."""
+"""Entry points only. Service definitions and exports contain these names, so none may change."""

@@ -2,7 +2,7 @@
 
 import sys
 
-from clusterkit.runtime._util import probes
+from clusterkit.runtime.util import probes
 
 _USAGE = """\
 usage: clusterkit-worker [COMMAND]
@@ -22,7 +22,7 @@ def main() -> None:
     if command in {"alive", "ready"} and not arguments:
         probes.probe(command)
     elif command in {"run", "check"}:
-        from clusterkit.runtime._deploy import launch  # noqa: PLC0415 - a probe must be cheap
+        from clusterkit.runtime.release import launch  # noqa: PLC0415 - a probe must be cheap
 
         getattr(launch, command)(arguments)
     elif command in {"-h", "--help"}:

@@ -2,8 +2,8 @@
 
 import sys
 
-from clusterkit.runtime._worker import notifier
 from clusterkit.runtime.app import app
+from clusterkit.runtime.worker import notifier
 
 if __name__ == "__main__":
     notifier.main(app, *sys.argv[1:])

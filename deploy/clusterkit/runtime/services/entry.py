@@ -7,12 +7,12 @@ The `celery` command applies gevent's or eventlet's monkey patches before it imp
 
 import os
 
-from clusterkit.runtime._config.profiles import GPUS_VARIABLE
-from clusterkit.runtime._deploy import user_app
-from clusterkit.runtime._deploy.launch import EXTERNAL
+from clusterkit.runtime.core.config.profiles import GPUS_VARIABLE
+from clusterkit.runtime.release import user_app
+from clusterkit.runtime.release.launch import EXTERNAL
 
 if os.environ.get(GPUS_VARIABLE):
-    from clusterkit.runtime._worker.node import gpus
+    from clusterkit.runtime.worker.node import gpus
 
     gpus.attach()
 app = user_app.load(os.environ["CLUSTERKIT_APP"])

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from clusterkit.runtime import _setup
-from clusterkit.runtime._compat.app import redirect
-from clusterkit.runtime._config.celery_settings import NO_LOSS
+from clusterkit.runtime import configuration
+from clusterkit.runtime.compat.app import redirect
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.core.config.celery_settings import NO_LOSS
 from clusterkit.runtime.testing import _command
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def deployed(config: pytest.Config, settings: dict[str, Any]) -> Iterator[LocalC
 def connected(cluster: LocalCluster, config: pytest.Config) -> Iterator[None]:
     """Point all Celery apps in this process at the test cluster ``cluster`` during the block."""
     file = ClusterFile.load(cluster.client_file)
-    join = partial(_setup.join, cluster=file)
+    join = partial(configuration.join, cluster=file)
     logs = _WorkerLogs(cluster.log_directory)
     with contextlib.ExitStack() as stack:
         environment = stack.enter_context(pytest.MonkeyPatch.context())

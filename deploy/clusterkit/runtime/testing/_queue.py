@@ -11,11 +11,11 @@ from celery import Signature, states
 from celery.app import trace
 from celery.result import denied_join_result
 
-from clusterkit.runtime._asyncio import event_loop
-from clusterkit.runtime._compat.app import apps, redirect
-from clusterkit.runtime._util.suggest import did_you_mean
-from clusterkit.runtime._worker.execute import coroutines
+from clusterkit.runtime.compat.app import apps, redirect
+from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.testing import _memory
+from clusterkit.runtime.util.suggest import did_you_mean
+from clusterkit.runtime.worker.execute import coroutines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.client import ScriptApp
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.testing import _command
 

@@ -12,7 +12,7 @@ from celery import Celery
 from celery.exceptions import Reject
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.core.store.connection import store_client
 
 app = Celery("promises")
 #: The memory that `grow` retains.

@@ -28,9 +28,9 @@ from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE, Vault
-from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter
-from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter
+from clusterkit.runtime.monitor.queues.replay import Replayed
 from tests.unit.ops.conftest import Inventory
 
 Call = Callable[..., Result]

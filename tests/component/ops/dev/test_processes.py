@@ -18,7 +18,7 @@ from clusterkit.ops.dev.deployed import Service, service
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.state import dev_session, lock
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
-from clusterkit.runtime._deploy.environment import packed
+from clusterkit.runtime.release.environment import packed
 from tests.unit.ops.conftest import Inventory
 
 OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}

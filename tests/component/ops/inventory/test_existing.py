@@ -32,7 +32,7 @@ from clusterkit.ops.state.credentials import existing, pki
 from clusterkit.ops.state.credentials.vault import PASSWORD_VARIABLE
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.sharing import quorum
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 from tests.component.ops.state.test_keystore import clone, read

@@ -18,7 +18,7 @@ from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.queues import removal
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import management
-from clusterkit.runtime._compat.amqp.delays import delayed_key
+from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
 
 #: More than the 32 messages that a queue forwards at a time (`dead_letter_worker_consumer_prefetch`).

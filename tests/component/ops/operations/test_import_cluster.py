@@ -18,10 +18,10 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations.deploy import down
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import playbook, session
-from clusterkit.runtime._queues import pausing
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.queues import pausing
 
 RESULT = "celery-task-meta-1"
 WAITING = {"cpu": 1, DEAD_LETTERS: 1, FAILED: 1}

@@ -25,8 +25,8 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import down
 from clusterkit.ops.remote import orphans, playbook, stopping
 from clusterkit.ops.state import lock
-from clusterkit.runtime._deploy.environment import packed
 from clusterkit.runtime.errors import InterruptedByUserError
+from clusterkit.runtime.release.environment import packed
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.schedules import crontab
 from dateutil import tz  # type: ignore[import-untyped]
 
-from clusterkit.runtime._compat.scheduler.crontabs import next_time, patch_crontab_dst
+from clusterkit.runtime.compat.scheduler.crontabs import next_time, patch_crontab_dst
 
 QUARTER = timedelta(minutes=15)
 START, END = datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)

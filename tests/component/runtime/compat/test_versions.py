@@ -8,14 +8,14 @@ import sys
 import pytest
 from harness import ROOT
 
-from clusterkit.runtime._compat import versions
+from clusterkit.runtime.compat import versions
 
 FUTURE = """
 import celery, celery.app.defaults, celery.canvas, kombu
 celery.VERSION, celery.__version__ = (5, 99, 0), "5.99.0"
 freeze = celery.canvas.Signature.freeze
 {change}
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime.configuration import protect
 app = protect(celery.Celery(broker="memory://"))
 assert celery.canvas.Signature.freeze is freeze
 assert app.amqp.Producer is kombu.Producer
@@ -23,7 +23,7 @@ assert app.conf.task_acks_late and app.amqp.router.route(dict(), "any")["mandato
 print(app.WorkController(pool_cls="solo").stats()["clusterkit_degraded"])
 """
 LIST_BACKPORTS = """
-from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime.core.store.backend import Backend
 bases = (*Backend.__mro__, *Backend.ResultConsumer.__mro__)
 print("backports:", [base.__name__ for base in bases if ".backports." in base.__module__])
 """
@@ -66,7 +66,7 @@ def test_documentation_explains_each_suspended_guarantee() -> None:
 JOIN_TWICE = """
 import celery, {library}
 {library}.VERSION = (5, 99, 0)
-from clusterkit.runtime._setup import join
+from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 file = ClusterFile("shop", "producer-web", "amqp://unused", "redis://unused", ("default",), "default", "")
 for _ in range(2):

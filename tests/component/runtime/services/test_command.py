@@ -18,9 +18,9 @@ from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime import contract
-from clusterkit.runtime._util import capacity
 from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.util import capacity
 
 CLUSTER = load("local", ROOT).model_copy(update={"celery_app": "shop:app"})
 FILE = ClusterFile(
@@ -151,7 +151,7 @@ def test_runs_an_export_of_rc2_unless_it_has_an_outbox(export: Export, outbox: s
 
 def test_a_hung_main_process_is_not_alive(export: Export) -> None:
     (export.folder / "celery").write_text(
-        "import signal\nfrom clusterkit.runtime._util.probes import status\n"
+        "import signal\nfrom clusterkit.runtime.util.probes import status\n"
         "signal.signal(signal.SIGUSR1, lambda *_: status.report(timeout=0.01))\n"
         "status.report('ready', timeout=3600)\nwhile True: signal.pause()\n"
     )

@@ -18,9 +18,9 @@ from typing import Any
 import psutil
 import pytest
 
-from clusterkit.runtime._util import safeguards
-from clusterkit.runtime._util import watchdog as module
-from clusterkit.runtime._util.watchdog import Watchdog
+from clusterkit.runtime.util import safeguards
+from clusterkit.runtime.util import watchdog as module
+from clusterkit.runtime.util.watchdog import Watchdog
 
 #: The watchdog timeout of these processes, in seconds.
 SECONDS = "4"
@@ -230,7 +230,7 @@ def test_a_blocked_node_extends_the_stop_timeout_before_it_sees_the_signal(syste
 def test_subprocesses_outlive_only_a_node_that_has_finished_its_tasks(run: Run, has_finished: bool) -> None:
     program = f"""
         import subprocess
-        from clusterkit.runtime._util import subprocesses
+        from clusterkit.runtime.util import subprocesses
         subprocesses.set_mark()
         watchdog.arm()
         subprocess.Popen(["cat"], stderr=subprocess.DEVNULL)

@@ -14,7 +14,7 @@ import os, subprocess, sys
 import gevent
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
-from clusterkit.runtime._compat.worker import green_pools
+from clusterkit.runtime.compat.worker import green_pools
 
 for _ in range(int(sys.argv[1])):
     green_pools.patch_subprocess_fork()

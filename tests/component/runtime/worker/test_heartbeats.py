@@ -20,8 +20,8 @@ import celery
 celery.maybe_patch_concurrency()
 import socket, struct, time, types
 from amqp.transport import Transport
-from clusterkit.runtime._compat.amqp.heartbeats import ThreadHeartbeat
-from clusterkit.runtime._profiling import stacks
+from clusterkit.runtime.compat.amqp.heartbeats import ThreadHeartbeat
+from clusterkit.runtime.compat.profiling import stacks
 
 transport = Transport(f"127.0.0.1:{sys.argv[1]}", ssl=sys.argv[2] == "True" and {"cert_reqs": 0})
 transport.connect()

@@ -19,12 +19,12 @@ from harness import WAIT_TIMEOUT
 from steppedworker import Start, Worker
 from workernode import Node
 
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._store import history, rejections
-from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.lifecycle import Request
+from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core.store import history, rejections
+from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime.worker.lifecycle import Request
 
 
 class OwnRequest(celery.worker.request.Request):

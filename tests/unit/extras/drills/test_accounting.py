@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from clusterkit.extras.drills import accounting, executions, publish_log, scheduler_checks
 from clusterkit.extras.drills.accounting import Account, Window
 from clusterkit.extras.drills.publish_log import PublishLog, Sent, task_id
-from clusterkit.runtime._builtin.drill import ON_PURPOSE
+from clusterkit.runtime.core.builtin.drill import ON_PURPOSE
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,8 +13,8 @@ from fuzz import Fuzzed
 from workernode import Node
 
 from clusterkit.extras.drills.malformed import KINDS, content
-from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._worker.receive.validation import MalformedTaskError, check
+from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.worker.receive.validation import MalformedTaskError, check
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from clusterkit.ops.build import app_wheel, repository
 from clusterkit.ops.build.app_wheel import App
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model import app_source
-from clusterkit.runtime._checks import rules
-from clusterkit.runtime._checks.collect import facts
-from clusterkit.runtime._config import app_setup
+from clusterkit.runtime.core.config import app_setup
+from clusterkit.runtime.release.checks import rules
+from clusterkit.runtime.release.checks.collect import facts
 
 PACKAGE = """
 [build-system]

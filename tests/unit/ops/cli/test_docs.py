@@ -36,7 +36,7 @@ REPOSITORY_PATH = re.compile(rf"((?:{FOLDERS})/[\w./-]*)(?:::?[\w:]+)?")
 #: clusterkit.ops.operations.deploy.up:up, or without the first word, as in the architecture page.
 MODULE = re.compile(r"(?<![\w./-])(?:clusterkit\.)?((?:ops|runtime)(?:\.\w+)+(?::\w+(?:\.\w+)*)?)(?![\w/])")
 #: A line of a package diagram: a package that imports another, or a package alone.
-ARROW = re.compile(r"^ *(\w+)(?: --> (\w+))?$", re.MULTILINE)
+ARROW = re.compile(r"^ *(?!end$)\b(\w+)(?: --> (\w+))?$", re.MULTILINE)
 
 
 def _name(page: Path) -> str:

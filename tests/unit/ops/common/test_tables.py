@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._queues.overview import NUMBERS
+from clusterkit.runtime.monitor.queues.overview import NUMBERS
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -27,8 +27,8 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.credentials.secrets import Secrets
-from clusterkit.runtime._deploy.environment import VARIABLE, packed
 from clusterkit.runtime.errors import BadInputError, NoClusterError
+from clusterkit.runtime.release.environment import VARIABLE, packed
 
 ROOT = Path(__file__).resolve().parents[4]
 FOLDER = ROOT / "compose"

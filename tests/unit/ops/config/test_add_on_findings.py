@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from findingsof import subjects
 
-from clusterkit.runtime._checks.collect import facts
+from clusterkit.runtime.release.checks.collect import facts
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -17,7 +17,7 @@ import yaml
 from reference import ROOT
 
 from clusterkit.ops.config import alerts
-from clusterkit.runtime.services.metrics import METRICS
+from clusterkit.runtime.monitor.metrics import METRICS
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

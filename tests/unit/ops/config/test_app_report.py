@@ -17,9 +17,9 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report
 from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-from clusterkit.runtime._checks import review, rules
-from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.release.checks import review, rules
+from clusterkit.runtime.release.checks.report import Report
 
 if TYPE_CHECKING:
     from pathlib import Path

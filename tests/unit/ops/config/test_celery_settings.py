@@ -14,11 +14,11 @@ from settingstable import OTHER_BACKENDS, UNCHANGED
 from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, topology
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime._checks.collect import settings
-from clusterkit.runtime._checks.rules import of_settings
-from clusterkit.runtime._config import celery_settings as rules
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.config import celery_settings as rules
+from clusterkit.runtime.release.checks.collect import settings
+from clusterkit.runtime.release.checks.rules import of_settings
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from clusterkit.ops.config import alerts, dashboard, monitoring
-from clusterkit.runtime.services.metrics import METRICS
+from clusterkit.runtime.monitor.metrics import METRICS
 
 PANELS = dashboard.load()["panels"]
 DAY = 86_400

@@ -14,7 +14,7 @@ from ports import free_ports
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import metrics
 from clusterkit.ops.inventory import loader
-from clusterkit.runtime._store.connection import TransientReplyError
+from clusterkit.runtime.core.store.connection import TransientReplyError
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import checks, probes
 from clusterkit.ops.health.probes import is_busy
 from clusterkit.ops.remote import session
-from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.counters import Counts, Report
+from clusterkit.runtime.core.builtin.probe import PROBE
 
 
 def report(task: str, started: int, busy: int) -> Report:

@@ -27,13 +27,12 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases
-from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._queues.health import missing_replicas
-from clusterkit.runtime._store import timetable
-from clusterkit.runtime._util import quorum_members
-from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor import quorum_members, timetable
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.queues.health import missing_replicas
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -22,8 +22,8 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime._deploy import import_error
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.release import import_error
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP
 

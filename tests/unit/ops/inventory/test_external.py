@@ -21,7 +21,7 @@ from clusterkit.ops.operations.release import rollout
 from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -22,11 +22,11 @@ from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.connection import NotConfirmedError
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store.connection import NotConfirmedError
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from tests.unit.ops.conftest import Inventory
 from tests.unit.ops.operations.test_playbook_variables import QUIET
@@ -85,7 +85,7 @@ def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
 def test_deletes_nothing_before_replication_and_retries_idempotently(
     server: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("clusterkit.runtime._store.replication._REPLICA_TIMEOUT_MS", 1)
+    monkeypatch.setattr("clusterkit.runtime.core.store.replication._REPLICA_TIMEOUT_MS", 1)
     old, new = two_stores(server)
     old.rpush(f"{CHORD}.j", "part")
     with pytest.raises(NotConfirmedError):

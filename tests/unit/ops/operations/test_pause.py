@@ -7,7 +7,7 @@ from livecluster import LiveCluster
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.operations import pause
-from clusterkit.runtime._queues import pausing
+from clusterkit.runtime.monitor.queues import pausing
 
 
 def test_a_node_that_does_not_answer_has_not_confirmed(

@@ -17,8 +17,8 @@ from clusterkit.ops.health import discover
 from clusterkit.ops.health.discover import Found, HostResources, NodeUse
 from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.operations.scaling import tune
-from clusterkit.runtime._config.profiles import PROFILES
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.config.profiles import PROFILES
 from clusterkit.runtime.errors import BadInputError, UnknownTaskError
 
 if TYPE_CHECKING:

@@ -19,8 +19,6 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._queues.dead_message import FAILURES, Reason, Selection
-from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import Failure
 from clusterkit.runtime.contract.headers import DEATHS, DELIVERIES, FAILURE, ORIGIN, SENT, SINCE
@@ -30,6 +28,8 @@ from clusterkit.runtime.errors import (
     InterruptedByUserError,
     UnknownTaskError,
 )
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Reason, Selection
+from clusterkit.runtime.monitor.queues.replay import Replayed
 from tests.unit.ops.conftest import Inventory
 
 

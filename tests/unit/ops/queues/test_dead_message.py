@@ -9,12 +9,12 @@ import pytest
 from kombu.compression import compress
 
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
-from clusterkit.runtime._store.rejections import Rejection
 from clusterkit.runtime.contract.failure_record import Failure
 from clusterkit.runtime.contract.headers import DEATHS, FAILURE, RELEASE
 from clusterkit.runtime.contract.x_death import REASONS
+from clusterkit.runtime.core.store.rejections import Rejection
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.queues.dead_message import DeadLetter, Reason, Selection
 
 DIED = datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - as py-amqp gives it
 DEATH = {"queue": "cpu", "reason": "rejected", "count": 2, "time": DIED}

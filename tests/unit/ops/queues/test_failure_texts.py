@@ -10,8 +10,8 @@ import pytest
 
 from clusterkit.ops.cli import console
 from clusterkit.ops.cli.tasks import failed
-from clusterkit.runtime._queues.dead_message import FAILURES, DeadLetter
-from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.queues.dead_message import FAILURES, DeadLetter
 from tests.unit.ops.queues.test_dead_letters import dead_letter
 
 

@@ -19,11 +19,11 @@ from hypothesis import HealthCheck, given, settings
 
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.queues import files
-from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Groups, Selection
-from clusterkit.runtime._queues.messages import Message
-from clusterkit.runtime._queues.replay import Destination, Results
 from clusterkit.runtime.contract.headers import DEATHS, FAILURE, PRIORITY
-from clusterkit.runtime.services.flower import failures
+from clusterkit.runtime.monitor.flower import failures
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Groups, Selection
+from clusterkit.runtime.monitor.queues.messages import Message
+from clusterkit.runtime.monitor.queues.replay import Destination, Results
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
 

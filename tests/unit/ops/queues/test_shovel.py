@@ -10,7 +10,7 @@ from kombu.transport.native_delayed_delivery import calculate_routing_key
 
 from clusterkit.ops.queues.shovel import seconds_left
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._compat.amqp.delays import MAX_DELAY
+from clusterkit.runtime.compat.amqp.delays import MAX_DELAY
 from clusterkit.runtime.contract.headers import TURN
 
 NOW = datetime(2027, 1, 1, 12, tzinfo=UTC).timestamp()

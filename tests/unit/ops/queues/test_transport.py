@@ -9,9 +9,9 @@ from typing import Any
 import amqp
 import pytest
 
-from clusterkit.runtime._queues import messages
-from clusterkit.runtime._queues.messages import Reader
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.queues import messages
+from clusterkit.runtime.monitor.queues.messages import Reader
 
 
 class Broker:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from clusterkit.ops.remote import management
-from clusterkit.runtime._util.rabbitmq_api import HttpApi
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.rabbitmq_api import HttpApi
 
 
 class Slow(BaseHTTPRequestHandler):

@@ -10,7 +10,7 @@ import vaults
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials import app_environment, secrets, variable_changes
 from clusterkit.ops.state.credentials.vault import Vault
-from clusterkit.runtime._deploy.environment import file_value
+from clusterkit.runtime.release.environment import file_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

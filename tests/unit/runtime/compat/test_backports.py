@@ -14,10 +14,10 @@ from celery.worker.consumer import Connection
 from fuzz import Fuzzed
 from workernode import Node
 
-from clusterkit.runtime._compat import registry
-from clusterkit.runtime._compat.amqp.delays import delayed_key
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime.compat import registry
+from clusterkit.runtime.compat.amqp.delays import delayed_key
+from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.worker.consumer import Consumer
 
 
 def invert(number: int) -> float:

@@ -9,7 +9,7 @@ from celery import Celery
 from kombu import Exchange, Queue, binding
 from kombu.common import Broadcast
 
-from clusterkit.runtime._compat.app.bindings import Bindings, UnroutableError
+from clusterkit.runtime.compat.app.bindings import Bindings, UnroutableError
 
 MEDIA, ALL = Exchange("media"), Exchange("all", "fanout")
 QUEUES = [

@@ -24,8 +24,8 @@ from amqp.serialization import dumps
 from amqp.transport import TCPTransport
 from kombu.transport import pyamqp
 
-from clusterkit.runtime._compat.amqp.publishing import BaseProducer
-from clusterkit.runtime._publish import connecting
+from clusterkit.runtime.compat.amqp.publishing import BaseProducer
+from clusterkit.runtime.core.publish import connecting
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:

@@ -12,7 +12,7 @@ import amqp
 import pytest
 from amqp.transport import SSLTransport, TCPTransport
 
-from clusterkit.runtime._compat.amqp import dead_peers
+from clusterkit.runtime.compat.amqp import dead_peers
 
 
 @pytest.fixture(params=[TCPTransport, SSLTransport])

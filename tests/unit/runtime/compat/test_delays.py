@@ -10,10 +10,10 @@ import celery
 import pytest
 from celery import Celery
 
-from clusterkit.runtime._compat.amqp.delays import MAX_DELAY
-from clusterkit.runtime._publish.frames import CapturingProducer
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime.compat.amqp.delays import MAX_DELAY
+from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.queues import queues
+from clusterkit.runtime.core.publish.frames import CapturingProducer
 from clusterkit.runtime.errors import BadInputError
 
 

@@ -11,7 +11,7 @@ from celery import Celery
 from celery.events import EventReceiver
 from celery.utils.time import utcoffset
 
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime.configuration import protect
 
 #: One of the last two always has daylight saving time.
 ZONES = ("UTC0", "IST-5:30", "<+0545>-5:45", "CST6CDT,M3.2.0,M11.1.0", "ACST-9:30ACDT,M10.1.0,M4.1.0/3")

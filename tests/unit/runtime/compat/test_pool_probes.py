@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from billiard.exceptions import Terminated, WorkerLostError
 
-from clusterkit.runtime._profiling import pool_probes
+from clusterkit.runtime.compat.profiling import pool_probes
 
 
 @pytest.mark.parametrize(

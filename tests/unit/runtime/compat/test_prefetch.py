@@ -8,8 +8,8 @@ import pytest
 from amqp import spec
 from kombu import Queue
 
-from clusterkit.runtime._compat.amqp import prefetch
-from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime.compat.amqp import prefetch
+from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 
 
 class Broker:

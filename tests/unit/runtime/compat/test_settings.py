@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
-from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime.compat.app import apps
 
 
 @pytest.mark.parametrize("namespace", [None, "CELERY"])

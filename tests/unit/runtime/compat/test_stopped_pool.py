@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from celery.concurrency.prefork import TaskPool
 
-from clusterkit.runtime._compat.worker import prefork
+from clusterkit.runtime.compat.worker import prefork
 
 
 def test_a_terminated_pool_has_no_jobs_and_no_processes() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import amqp
 from amqp import serialization
 
-from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime.compat.amqp import wire
 
 
 def read(frame: bytes) -> dict[str, object]:

@@ -12,7 +12,7 @@ from celery.worker import state
 from kombu.transport import memory, virtual
 from steppedworker import Start, Worker
 
-from clusterkit.runtime._config.profiles import FIXED_VARIABLE, PROFILE_VARIABLE, WAIT_VARIABLE
+from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE, PROFILE_VARIABLE, WAIT_VARIABLE
 
 
 @pytest.fixture

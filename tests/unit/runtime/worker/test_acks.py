@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from amqp.method_framing import frame_writer
 
-from clusterkit.runtime._compat.amqp.wire import Acks
+from clusterkit.runtime.compat.amqp.wire import Acks
 
 FRAME = struct.Struct(">BHIHHQBB")
 

@@ -12,7 +12,7 @@ import pytest
 from amqp.method_framing import frame_handler
 from amqp.transport import TCPTransport
 
-from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime.compat.amqp import wire
 
 #: connection.unblocked: a method frame on channel 0 that has no arguments.
 FRAME = b"\x01\x00\x00\x00\x00\x00\x04\x00\x0a\x00\x3d\xce"

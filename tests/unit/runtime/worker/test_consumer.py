@@ -20,14 +20,14 @@ from kombu import Connection
 from steppedworker import Start, Worker
 from workernode import Node
 
-from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
-from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
-from clusterkit.runtime._config import profiles
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._util.watchdog import watchdog
-from clusterkit.runtime._worker import consumer as consumer_module
-from clusterkit.runtime._worker import lifecycle
-from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime.compat.monitoring.events import FLUSH_DELAY
+from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.core.config import profiles
+from clusterkit.runtime.util.watchdog import watchdog
+from clusterkit.runtime.worker import consumer as consumer_module
+from clusterkit.runtime.worker import lifecycle
+from clusterkit.runtime.worker.consumer import Consumer
 
 #: Seconds between the timer's notifications of the watchdog, in these tests.
 INTERVAL = 0.005

@@ -11,11 +11,11 @@ from celery import Celery
 from kombu import Exchange, Queue
 from steppedworker import Start
 
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._worker import control
-from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
+from clusterkit.runtime.worker import control
+from clusterkit.runtime.worker.consumer import Consumer
 
 
 def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:
@@ -70,7 +70,7 @@ def test_answers_each_read_only_command_as_celery_sends_it(start_worker: Start, 
 
 def test_replaces_celerys_control_bootstep() -> None:
     steps = Consumer.Blueprint.default_steps
-    assert "clusterkit.runtime._worker.control:ControlStep" in steps
+    assert "clusterkit.runtime.worker.control:ControlStep" in steps
     assert "celery.worker.consumer.control:Control" not in steps
 
 

@@ -15,8 +15,8 @@ import pytest
 from celery import Celery
 from celery.events import EventDispatcher
 
-from clusterkit.runtime._compat.monitoring import events
-from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher, GreenDispatcher
+from clusterkit.runtime.compat.monitoring import events
+from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher, GreenDispatcher
 
 
 class Producer:

@@ -7,7 +7,7 @@ import sys
 
 PRELUDE = """
 import gc, os, weakref
-import clusterkit.runtime._worker.consumer
+import clusterkit.runtime.worker.consumer
 from celery import signals
 def start_worker(): signals.celeryd_after_setup.send("node")
 """

@@ -10,7 +10,7 @@ import gevent
 import pytest
 from celery.concurrency.gevent import TaskPool
 
-from clusterkit.runtime._compat.worker.green_pools import Greenlets, mark_terminated_greenlets
+from clusterkit.runtime.compat.worker.green_pools import Greenlets, mark_terminated_greenlets
 
 SEEN: contextvars.ContextVar[str] = contextvars.ContextVar("seen", default="nothing")
 

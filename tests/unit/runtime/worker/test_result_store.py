@@ -24,14 +24,14 @@ from harness import WAIT_TIMEOUT
 from resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
 from workernode import Node
 
-from clusterkit.runtime._publish import frames
-from clusterkit.runtime._setup import protect
-from clusterkit.runtime._store import backend
-from clusterkit.runtime._store import revokes as revoked
-from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core.publish import frames
+from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store import revokes as revoked
+from clusterkit.runtime.worker.consumer import Consumer
+from clusterkit.runtime.worker.execute import revokes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -133,7 +133,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture
 def worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
-    monkeypatch.setattr("clusterkit.runtime._worker.receive.redelivery._TIMEOUT", 60.0)
+    monkeypatch.setattr("clusterkit.runtime.worker.receive.redelivery._TIMEOUT", 60.0)
     started = Worker(store)
     with started.node.activated():
         yield started

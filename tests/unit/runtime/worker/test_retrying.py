@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterkit.runtime._queues import health
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.monitor.queues import health
 
 
 class Node:

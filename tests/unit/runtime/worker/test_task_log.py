@@ -15,7 +15,7 @@ from celery.utils.log import ColorFormatter
 from celery.worker import strategy
 from kombu import Message
 
-from clusterkit.runtime._compat.worker import task_log
+from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.contract.headers import SENT
 
 #: Celery's default format, and one with the source location.

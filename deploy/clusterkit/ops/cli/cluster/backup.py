@@ -12,9 +12,9 @@ from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.inventory import project_root
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from clusterkit.ops.operations.recovery.backup import Backup, Restored

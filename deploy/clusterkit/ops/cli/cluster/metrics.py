@@ -77,7 +77,7 @@ def metrics(
     from prometheus_client.parser import text_string_to_metric_families
 
     from clusterkit.ops.health import metrics as live
-    from clusterkit.runtime.services.metrics import SOURCES
+    from clusterkit.runtime.monitor.metrics import SOURCES
 
     loaded = load_deployed(cluster, containers=True)
     if out:

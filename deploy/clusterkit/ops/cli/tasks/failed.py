@@ -14,7 +14,10 @@ from rich.text import Text
 from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._queues.dead_message import (
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.monitor import task_ids
+from clusterkit.runtime.monitor.queues.dead_message import (
     DEAD,
     FAILURES,
     HIDDEN,
@@ -24,17 +27,14 @@ from clusterkit.runtime._queues.dead_message import (
     Source,
     readable,
 )
-from clusterkit.runtime._util import task_ids
-from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.dead_letters import Survey
-    from clusterkit.runtime._queues.replay import Replayed
+    from clusterkit.runtime.monitor.queues.replay import Replayed
 
 #: Default number of messages listed, and characters shown of an error or of arguments.
 _LIMIT, _SHORT = 20, 50
@@ -218,7 +218,7 @@ def retry(
     """
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
-    from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
+    from clusterkit.runtime.monitor.queues.replay import CHORDS_STAY_FAILED
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)

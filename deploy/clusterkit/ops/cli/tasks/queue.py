@@ -12,8 +12,8 @@ from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_de
 from clusterkit.ops.cli.tasks import pause
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.util.plurals import counted
 
 commands = command_group("List, pause, resume, dump, load and remove queues.")
 
@@ -30,8 +30,8 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
       clusterkit queue list --json | jq '.queues[] | {name, ready, wait}'
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._queues.overview import NUMBERS, read, shown
     from clusterkit.runtime.contract.pauses import Pause
+    from clusterkit.runtime.monitor.queues.overview import NUMBERS, read, shown
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:

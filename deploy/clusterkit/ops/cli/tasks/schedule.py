@@ -24,8 +24,8 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
       clusterkit schedule list
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._queues.dead_message import readable
-    from clusterkit.runtime._store.timetable import read, relative
+    from clusterkit.runtime.monitor.queues.dead_message import readable
+    from clusterkit.runtime.monitor.timetable import read, relative
 
     with session.store(load_deployed(cluster, containers=True)) as store:
         schedule = read(store)
@@ -66,7 +66,7 @@ def run(
     """
     from clusterkit.ops.remote import session
     from clusterkit.ops.state.lock import audited
-    from clusterkit.runtime._store import timetable
+    from clusterkit.runtime.monitor import timetable
 
     loaded = load_deployed(cluster, containers=True)
     with audited(loaded), session.store(loaded) as store:

@@ -13,11 +13,11 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor import task_ids
+from clusterkit.runtime.monitor.queues.dead_message import readable
 
 #: The members listed of a group.
 _LISTED = 10
@@ -55,7 +55,7 @@ def search(
       clusterkit task search TimeoutError --since 12h --json | jq -r '.tasks[].id'
     """
     from clusterkit.ops.remote import pages
-    from clusterkit.runtime._store import task_info, timetable
+    from clusterkit.runtime.monitor import task_info, timetable
 
     loaded = load_deployed(cluster, containers=True)
     filters = {"search": text, "state": state, "name": task, "queue": queue, "since": since, "until": until}
@@ -98,7 +98,7 @@ def list_running(
       clusterkit task list --json | jq '.tasks[] | select(.seconds > 600)'
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._queues import running
+    from clusterkit.runtime.monitor.queues import running
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
@@ -146,7 +146,7 @@ def stack(
       clusterkit task stack 1adc7e9e-5b0c --seconds 10 --out task.speedscope.json
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._queues import running
+    from clusterkit.runtime.monitor.queues import running
 
     if out and not seconds:
         raise BadInputError("--out needs samples", next_step="add --seconds 10")
@@ -207,7 +207,7 @@ def _progress(current: int, total: int, step: str | None) -> str:
 
 
 def _print(task: dict[str, Any]) -> None:
-    from clusterkit.runtime._store.task_info import sign
+    from clusterkit.runtime.monitor.task_info import sign
 
     def line(prefix: str, attempt: dict[str, Any], *names: str) -> None:
         symbol, colour = sign(attempt["state"])

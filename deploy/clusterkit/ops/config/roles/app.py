@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime._checks import review
-from clusterkit.runtime._config import app_setup
-from clusterkit.runtime._deploy import environment
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
+from clusterkit.runtime.core.config import app_setup
+from clusterkit.runtime.release import environment
+from clusterkit.runtime.release.checks import review
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -6,7 +6,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._deploy.environment import packed
+from clusterkit.runtime.release.environment import packed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -13,9 +13,9 @@ from clusterkit.ops.config.roles.shapes import service_set
 from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
 from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
-from clusterkit.runtime._checks.review import kibibytes
-from clusterkit.runtime._config import profiles
-from clusterkit.runtime._util import watchdog
+from clusterkit.runtime.core.config import profiles
+from clusterkit.runtime.release.checks.review import kibibytes
+from clusterkit.runtime.util import watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -158,7 +158,7 @@ def _variables(cluster: Cluster, node: WorkerNode) -> dict[str, str]:
 
 
 def _size_file(cluster: Cluster, node: WorkerNode, cores: int) -> File:
-    """Return the file from which a running node reads its concurrency (`runtime._worker.node.resize`)."""
+    """Return the file from which a running node reads its concurrency (`runtime.worker.node.resize`)."""
     size = (
         node.concurrency.model_dump() if isinstance(node.concurrency, Sizes) else node.concurrency_on(cores)
     )
@@ -179,7 +179,7 @@ def sizes(cluster: Cluster, node: WorkerNode, cores: Mapping[str, int]) -> dict[
 def hook(cluster: Cluster, release: str, request: str) -> dict[str, Any]:
     """Return the data for running a hook of ``release`` as the worker user, in the workers' directory.
 
-    ``request`` is the input of `runtime._deploy.hook`, which contains secrets.
+    ``request`` is the input of `runtime.release.hook`, which contains secrets.
     """
     home, owner = cluster.home, owner_of(cluster)
     directories: list[dict[str, Any]] = [

@@ -13,10 +13,10 @@ from clusterkit.ops.health.problems import stop_stray
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
 from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.records import drain_marks
-from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._config.profiles import PROFILES
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY
+from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.core.config.profiles import PROFILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

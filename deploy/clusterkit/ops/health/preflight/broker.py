@@ -15,9 +15,9 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.preflight.report import Check, Need, Report, Verdict
-from clusterkit.runtime._queues.health import list_names
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, UNLIMITED_DELIVERIES
+from clusterkit.runtime.monitor.queues.health import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

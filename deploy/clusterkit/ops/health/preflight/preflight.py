@@ -13,9 +13,9 @@ from clusterkit.ops.health.preflight import broker, probes, store
 from clusterkit.ops.health.preflight.report import Check, Report, Verdict
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
-from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._setup import configure, join
-from clusterkit.runtime._store.connection import describe_store, store_client
+from clusterkit.runtime.configuration import configure, join
+from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.core.store.connection import describe_store, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from amqp.exceptions import AMQPError, MessageNacked
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.health.preflight.report import Check, Verdict
-from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.size_limits import CONSUMERS_PER_CHANNEL
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS, last_death
+from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

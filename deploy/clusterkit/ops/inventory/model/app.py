@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlsplit
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.util.suggest import did_you_mean
 
 _GIT_URL = re.compile(r"git\+(https?|ssh|file)://\S+")
 #: Keys that pip accepts in the fragment of a git URL. `egg` is ignored.

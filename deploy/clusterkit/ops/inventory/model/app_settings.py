@@ -8,7 +8,7 @@ from pydantic import Field, NonNegativeInt, PositiveInt
 
 from clusterkit.ops.inventory.model.fields import Size
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._checks.review import PREFORK_KEYS, batch
+from clusterkit.runtime.release.checks.review import PREFORK_KEYS, batch
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode
@@ -20,7 +20,7 @@ _CLEAN_UP: Final = 300
 
 
 class AppSettings(Model):
-    """Values for inventory keys (`runtime._config.celery_settings.MAPPED`). None means the key's default."""
+    """Values for inventory keys (`runtime.core.config.celery_settings.MAPPED`). None means the default."""
 
     time_limit: PositiveInt | None = None
     soft_time_limit: PositiveInt | None = None

@@ -16,10 +16,10 @@ from clusterkit.ops.inventory.model.existing import GUIDE, URL_KEYS, Existing, S
 from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._checks.review import batch
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.release.checks.review import batch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

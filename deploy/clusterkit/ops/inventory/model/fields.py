@@ -11,8 +11,8 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from clusterkit.ops.inventory import app_requirements
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import app_queues
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -76,7 +76,7 @@ def overlap(name: str, others: Iterable[str]) -> str:
 
 
 def _finding(value: str) -> str:
-    from clusterkit.runtime._checks import rules  # noqa: PLC0415 - most commands do not need them
+    from clusterkit.runtime.release.checks import rules  # noqa: PLC0415 - most commands do not need them
 
     known = {rule.id: rule for rule in rules.every()}
     if value not in known:

@@ -15,7 +15,7 @@ from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Di
 from clusterkit.ops.inventory.model.server_settings import UnitSettings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime.core.config.profiles import PROFILES
 
 Pool = Literal["prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]
 POOLS: Final[tuple[Pool, ...]] = get_args(Pool)

@@ -10,10 +10,10 @@ from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,10 +13,10 @@ from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files, plain_celery, producer_guide
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.runtime import client
-from clusterkit.runtime._store.connection import StoreLoginError
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store.connection import StoreLoginError
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError, NoClusterError
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer

@@ -22,7 +22,7 @@ from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime._config.app_setup import APP_FOLDER
+from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.runtime._checks.report import Report
     from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.release.checks.report import Report
 
 _IMPORT: Final = "Import"
 

@@ -165,7 +165,7 @@ def _vhost(servers: Servers) -> VirtualHost:
 def _store(servers: Servers) -> Iterator[Any]:
     from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
 
-    from clusterkit.runtime._store.connection import store_client  # noqa: PLC0415
+    from clusterkit.runtime.core.store.connection import store_client  # noqa: PLC0415
 
     file = cluster_files.cluster_file(servers.cluster, servers.secrets, "operator")
     try:

@@ -17,9 +17,9 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
 from clusterkit.ops.remote.definitions import identity, obsolete_bindings, title
 from clusterkit.ops.remote.management import ApiError
-from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.config.capabilities import fitted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

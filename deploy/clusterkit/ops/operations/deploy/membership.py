@@ -165,7 +165,7 @@ def pause_skipped(cluster: Cluster, progress: Progress) -> None:
 def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequence[str]) -> None:
     from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
 
-    from clusterkit.runtime._store.replication import wait_for_replica  # noqa: PLC0415
+    from clusterkit.runtime.core.store.replication import wait_for_replica  # noqa: PLC0415
 
     try:
         store = session.operator_app(cluster).backend.client

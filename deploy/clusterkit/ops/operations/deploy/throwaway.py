@@ -21,8 +21,8 @@ from clusterkit.ops.config.roles import rabbitmq, valkey
 from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
 from clusterkit.ops.inventory.model.cluster import GROUPS, Host
 from clusterkit.ops.inventory.model.ports import PORT_OFFSETS, Ports
-from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
+from clusterkit.runtime.core.config.capabilities import fitted
+from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

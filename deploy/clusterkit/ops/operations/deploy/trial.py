@@ -1,4 +1,4 @@
-"""Start the roles of an app against throwaway servers. `runtime.services.trial` keeps tasks from running."""
+"""Start the roles of an app against throwaway servers. `runtime.release.trial` keeps tasks from running."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.operations.deploy.throwaway import HOST
 from clusterkit.ops.remote import log_files, session
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._deploy import environment
-from clusterkit.runtime._util.redaction import redacted
-from clusterkit.runtime.services import trial
+from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.release import environment, trial
+from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -38,13 +38,13 @@ from clusterkit.ops.state.records import drain_marks
 from clusterkit.ops.state.records.drain_marks import DrainMark
 from clusterkit.ops.state.records.releases import Record, ReleaseEntry
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime._store import revokes
-from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.contract.schedule_keys import STATICS
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:

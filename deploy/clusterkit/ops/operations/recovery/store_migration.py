@@ -16,10 +16,10 @@ from celery.backends.base import KeyValueStoreBackend
 
 from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.store_keys import REJECTIONS, REVOKED, SETTLED
+from clusterkit.runtime.core.store.replication import wait_for_replica
+from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

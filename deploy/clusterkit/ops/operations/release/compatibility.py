@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._checks import review, signatures
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.release.checks import review, signatures
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.records.releases import Record
-    from clusterkit.runtime._checks.signatures import Change
     from clusterkit.runtime.contract.calls import Call
     from clusterkit.runtime.contract.manifest import Signatures
+    from clusterkit.runtime.release.checks.signatures import Change
 
 _CHANGES: Final = "these changes can break calls that were sent for the running release:"
 _OUTCOME: Final = (

@@ -36,11 +36,11 @@ from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import old_cluster, snapshot
-from clusterkit.runtime._checks import review
-from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
+from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.release.redaction import redacted
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.deploy.prepare import Prepared
     from clusterkit.ops.remote.playbook import Outcome, PlaybookError, Plays
     from clusterkit.ops.state.records.releases import Record, ReleaseEntry
-    from clusterkit.runtime._checks.report import Report
     from clusterkit.runtime.contract.manifest import Manifest, Signatures
+    from clusterkit.runtime.release.checks.report import Report
 
 #: Task name -> its queue, or None for the default queue.
 Tasks = dict[str, str | None]

@@ -22,7 +22,6 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
 from clusterkit.ops.state.records import drain_marks
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
 from clusterkit.runtime.errors import (
@@ -31,6 +30,7 @@ from clusterkit.runtime.errors import (
     InterruptedByUserError,
     WaitTimeoutError,
 )
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -16,9 +16,9 @@ from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records import scale_marks
-from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util.plurals import counted
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from rich.console import Console

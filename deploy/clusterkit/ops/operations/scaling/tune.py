@@ -23,9 +23,9 @@ from clusterkit.ops.remote.replies import expected
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import inventory_edit, scale_marks
 from clusterkit.runtime import client, script
-from clusterkit.runtime._config.profiles import FULL, MEMORY_SHARE, PROFILES
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.config.profiles import FULL, MEMORY_SHARE, PROFILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.health.discover import HostResources, NodeUse
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.runtime._config.profiles import Profile
     from clusterkit.runtime.contract.replies import Stats
+    from clusterkit.runtime.core.config.profiles import Profile
 
     #: For each host of a worker node: its task run times in seconds, its resource usage, and the host.
     Measured = list[tuple[list[float], NodeUse, HostResources]]

@@ -19,7 +19,7 @@ from clusterkit.ops.inventory import env_files
 from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
-from clusterkit.runtime._deploy.environment import file_value, packed
+from clusterkit.runtime.release.environment import file_value, packed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from clusterkit.ops.config.roles import proxy
-from clusterkit.runtime._util.quorum_members import members_down
+from clusterkit.runtime.monitor.quorum_members import members_down
 from tests.unit.ops.config.roles.example import CLUSTER
 
 PORTS = CLUSTER.ports.model_copy(update={"flower_viewer": 5555, "flower_admin": 5556, "metrics": 5557})

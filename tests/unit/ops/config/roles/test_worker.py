@@ -10,9 +10,9 @@ import pytest
 
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import QueueSettings, Sizes
-from clusterkit.runtime._config import profiles
-from clusterkit.runtime._util import watchdog
 from clusterkit.runtime.contract.node_name import pool_of
+from clusterkit.runtime.core.config import profiles
+from clusterkit.runtime.util import watchdog
 from tests.unit.ops.config.roles.example import CLUSTER, app_of
 
 if TYPE_CHECKING:

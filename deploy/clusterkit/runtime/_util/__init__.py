@@ -1,1 +1,0 @@
-"""Helpers that depend on neither Celery nor a cluster."""

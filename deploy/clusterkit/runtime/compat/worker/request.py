@@ -1,0 +1,112 @@
+"""Fixes for Celery's task request, and access to its private state."""
+
+from __future__ import annotations
+
+import time
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
+
+import celery.worker.request
+from billiard.exceptions import Terminated, TimeLimitExceeded
+
+from clusterkit.runtime.compat import versions
+from clusterkit.runtime.compat.backports import backport_worker
+from clusterkit.runtime.compat.internals import exception_of, rejects_on, worker_lost
+from clusterkit.runtime.contract import publish_ids
+
+if TYPE_CHECKING:
+    from billiard.einfo import ExceptionInfo
+
+#: Return a request's ``(args, kwargs, embed)``, which the main process has already decoded.
+decoded_body: Final = attrgetter("_payload")
+#: Return a true value if a request was terminated before it started. Celery then kills it when it starts.
+terminates_on_start: Final = attrgetter("_terminate_on_ack")
+#: Return a request as the `Context` that a result backend takes.
+context_of: Final = attrgetter("_context")
+was_cancelled: Final = attrgetter("_already_cancelled")
+was_revoked: Final = attrgetter("_already_revoked")
+_Request: Any = versions.base_class(celery.worker.request.Request, backport_worker.Request)
+
+
+class BaseRequest(_Request):
+    """Celery's task request, with fixes for pool processes that die and for reused task ids."""
+
+    #: The exception that `on_failure` is handling.
+    current_failure: BaseException | None = None
+
+    def on_failure(
+        self,
+        exc_info: ExceptionInfo,
+        send_failed_event: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
+        return_ok: bool = False,  # noqa: FBT001, FBT002
+    ) -> Any:
+        """Handle a failed task. Treat an unintended ``Terminated`` error as a lost worker process.
+
+        Celery 5.7 reports ``Terminated`` when a pool process dies after any signal from the worker, even a
+        signal meant for an earlier task. Celery would then discard the task as revoked. If the process is
+        reported as lost instead, the task runs again.
+
+        Prefork reports a hard time limit here and then to ``on_timeout``. Unless the message is requeued,
+        Celery would fail the task in both places, and call its error callbacks twice.
+        """
+        is_timeout = isinstance(exception_of(exc_info), TimeLimitExceeded) and not return_ok
+        if is_timeout and not rejects_on(self.task, "timeout"):
+            return None
+        intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
+        if isinstance(exception_of(exc_info), Terminated) and not intended:
+            exc_info = worker_lost(exception_of(exc_info))
+        self.current_failure = exception_of(exc_info)
+        try:
+            return super().on_failure(exc_info, send_failed_event, return_ok)
+        finally:
+            self.current_failure = None
+
+    def _success_was_stored(self) -> Any:
+        """Return the stored SUCCESS result of a task whose process died, or a false value to allow a rerun.
+
+        A result does not count if it came from another message with the same task id. Nor does it count for a
+        chord's header task, because the process may have died before it updated the chord's counter.
+        """
+        stored = not self._context.chord and super()._success_was_stored()
+        return stored and publish_ids.succeeded(self.request_dict, stored) and stored
+
+    def _retry_worker_lost(self, *args: Any) -> Any:
+        """Retry the task of a dead process. Celery 5.7 would show the arguments that the caller hid."""
+        shown = {name: text for name in ("argsrepr", "kwargsrepr") if (text := self.request_dict.get(name))}
+        self._context.headers = (self._context.headers or {}) | shown
+        return super()._retry_worker_lost(*args)
+
+    def maybe_expire(self) -> bool:
+        """Return whether the message has expired. Unlike Celery, do not add its id to the revoked ids."""
+        return bool(self.expires and self.expires.timestamp() < time.time())
+
+    def _announce_revoked(self, reason: str, terminated: Any, signum: Any, expired: Any) -> None:
+        self.before_revoked(reason)
+        super()._announce_revoked(reason, terminated, signum, expired)
+
+    def before_revoked(self, reason: str) -> None:
+        """Act before the state REVOKED is stored and the message is acknowledged."""
+
+    def announce_revoked(self) -> None:
+        """Store the REVOKED state, send the event and the signal, and acknowledge the message."""
+        self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
+
+
+def replace_execution(request: BaseRequest, execute: Any) -> None:
+    """Make the worker call ``execute(pool)`` instead of running the task of ``request``."""
+    request.execute_using_pool = execute
+
+
+def restore_execution(request: BaseRequest) -> None:
+    """Undo `replace_execution`."""
+    del request.execute_using_pool
+
+
+def send_ack(request: BaseRequest) -> None:
+    """Send the ack for the message of ``request``, even if ``request.acknowledged`` is already set."""
+    request._on_ack(celery.worker.request.logger, request._connection_errors)
+
+
+def send_reject(request: BaseRequest, *, requeue: bool = False) -> None:
+    """Dead-letter or requeue the message of ``request``, even if ``request.acknowledged`` is set."""
+    request._on_reject(celery.worker.request.logger, request._connection_errors, requeue)

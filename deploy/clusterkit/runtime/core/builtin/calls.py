@@ -1,0 +1,357 @@
+"""The Celery task through which `ClusterExecutor` calls a function of the deployed app on a worker.
+
+Any producer could name any function in a message, so remote calls are opt-in. Workers call only the public
+top-level functions of the modules listed in the app's `clusterkit_callables` setting.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import itertools
+import os
+import signal
+import time
+import traceback
+from concurrent.futures import BrokenExecutor, CancelledError
+from typing import TYPE_CHECKING, Any, Final
+
+import celery
+from billiard.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import WorkerShutdown, WorkerTerminate
+from celery.local import maybe_evaluate
+from kombu.utils import json as kombu_json
+from kombu.utils.functional import maybe_list
+
+from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.core.config import task_keys
+from clusterkit.runtime.core.store.backend import BUILT_IN
+from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from celery import Celery
+
+CALL: Final = "clusterkit.call"
+#: The setting that lists the modules whose public functions may be called.
+SETTING: Final = "clusterkit_callables"
+#: After this many deliveries the calls fail instead of running. They probably kill their process, although
+#: drains and lost connections count too. The broker would dead-letter the message after 20.
+MAX_DELIVERIES: Final = 10
+#: Maximum characters of JSON in a chunk of several calls. Larger messages are no faster.
+CHUNK_SIZE: Final = 2**20
+#: Maximum characters of JSON in one call; 1 MiB is reserved for the rest of the message.
+CALL_SIZE: Final = MAX_MESSAGE_SIZE - 2**20
+#: Types whose values are always JSON-serializable.
+_PLAIN: Final = frozenset({int, float, bool, str, type(None)})
+#: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
+TERMINATED: Final = -(256 - signal.SIGTERM)
+#: Prefix of the key that a worker sets to start a call, or a producer to cancel it. The first write wins.
+CLAIM: Final = "celery-taskset-meta-claim-"
+STARTED, CANCELLED = b"begun", b"cancelled"  # stored values, shared with other versions
+
+
+def reference(function: Callable[..., Any]) -> str:
+    """Return the name under which a worker imports `function`, as `package.module:name`.
+
+    Raises:
+        NotCallableError: `function` is a lambda, a nested function, a bound method, or defined in `__main__`.
+    """
+    function = _plain(function)
+    module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
+    if not module or not name:
+        raise NotCallableError(f"{function!r} has no importable name; pass a top-level function")
+    if "<lambda>" in name or "<locals>" in name:
+        raise NotCallableError(
+            f"workers cannot import {name}: it is a lambda or a nested function",
+            next_step="define it at the top level of a module of the deployed app",
+        )
+    if module == "__main__":
+        raise NotCallableError(
+            f"{name} is defined in the main script, and workers cannot import that script",
+            next_step="move the function to a module of the deployed app, and import it from there",
+        )
+    if inspect.ismethod(function) and not isinstance(function.__self__, type):
+        raise NotCallableError(f"{module}:{name} is the method of an object; pass a top-level function")
+    return f"{module}:{name}"
+
+
+def _plain(function: Any) -> Any:
+    function = maybe_evaluate(function)
+    return function.run if isinstance(function, celery.Task) else function
+
+
+def allowed(app: Celery) -> tuple[str, ...]:
+    """Return the modules whose functions may be called remotely. Their submodules are not included."""
+    return tuple(maybe_list(app.conf.get(SETTING)) or ())
+
+
+def knows(app: Celery) -> bool:
+    """Return whether a producer can use `app` to check locally which functions workers agree to call.
+
+    A producer's app may lack the workers' settings. It is assumed to have them if it sets
+    `clusterkit_callables`, `include` or `imports`.
+    """
+    return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
+
+
+def check(app: Celery, function: str) -> None:
+    """Check that `function` (`package.module:name`) may be called remotely, without importing it.
+
+    Raises:
+        NotCallableError: The module is not in `clusterkit_callables`, or the name is private or nested.
+    """
+    module, _, name = function.partition(":")
+    # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
+    if module not in allowed(app):
+        raise NotCallableError(
+            f"workers do not call {function}: remote calls to its module are not allowed. To let every"
+            f" producer call the module's public functions, add {module!r} to app.conf.{SETTING}"
+            " and deploy the app"
+        )
+    if name.startswith("_"):
+        raise NotCallableError(
+            f"workers do not call {function}: a name that starts with an underscore is private."
+            " Rename the function, or call it through a public function"
+        )
+    if not name.isidentifier():
+        raise NotCallableError(
+            f"workers do not call {function}: only functions at the top level of a module can be called."
+            " Move the function out of its enclosing class or function, and deploy the app"
+        )
+
+
+def resolve(app: Celery, function: str) -> Callable[..., Any]:
+    """Import and return the function named `package.module:name`.
+
+    Raises:
+        NotCallableError: Remote calls of the function are not allowed, or the module only imports the name.
+        ImportError: The module or the name does not exist in the deployed code.
+    """
+    check(app, function)
+    module, _, name = function.partition(":")
+    # Not getattr: that would run a module's __getattr__ with a name from the message.
+    target = vars(importlib.import_module(module)).get(name)
+    if target is None:
+        raise ImportError(f"the deployed app has no function {function}; deploy a version that defines it")
+    plain = _plain(target)
+    if not callable(plain) or (getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)) != (
+        module,
+        name,
+    ):
+        raise NotCallableError(
+            f"workers do not call {function}: it is not a function, or is not defined in {module} itself."
+            " Pass a function, named by the module that defines it and not by one that imports it"
+        )
+    call: Callable[..., Any] = maybe_evaluate(target)
+    if isinstance(call, celery.Task) and (options := task_keys.enforced(call)):
+        raise NotCallableError(
+            f"workers do not call {function}: the executor would ignore the task's {', '.join(options)}."
+            " Send one message for each call, with a group or submit_many"
+        )
+    return call
+
+
+def register(app: Celery) -> None:
+    """Register the task `clusterkit.call` with `app`."""
+
+    @app.task(  # type: ignore[untyped-decorator]
+        name=CALL, ignore_result=True, store_errors_even_if_ignored=True, **BUILT_IN
+    )
+    def call(  # noqa: PLR0913, PLR0917 - the message's arguments
+        task: celery.Task,
+        function: str,
+        calls: str | list[Any],
+        channel: str,
+        stop: bool = False,  # noqa: FBT001, FBT002
+        claim: bool = False,  # noqa: FBT001, FBT002
+        flat: bool = False,  # noqa: FBT001, FBT002
+        common: str = "",
+    ) -> None:
+        """Run a batch of calls to one function, and publish the return values and errors through Redis.
+
+        Args:
+            task: This Celery task.
+            function: The function's name, as `package.module:name`.
+            calls: A list, or its JSON, with one item per call: `[arg, ...]` or `{"a": args, "k": kwargs}`.
+            channel: The Redis pub/sub channel on which the caller waits.
+            stop: Skip the remaining calls after one fails.
+            claim: Check first whether the caller has cancelled the batch, and if so run nothing.
+            flat: Treat each item of `calls` as the call's only argument.
+            common: `[args, kwargs]` as JSON, to add to every call.
+        """
+        backend, request = task.backend, task.request
+        deliveries = request.get("x-delivery-count") or 0
+        if claim and not backend.claim(f"{CLAIM}{request.id}", STARTED, request.id, channel):
+            # Report it anyway: the sender may have lost the store's reply to its cancellation.
+            outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
+            outcome["cancelled"] = True
+        elif deliveries >= MAX_DELIVERIES:
+            outcome = _without_run(
+                BrokenExecutor(
+                    f"{function}: its message was delivered {deliveries} times, and its worker process died,"
+                    " was stopped or lost its connection each time"
+                )
+            )
+        else:
+            outcome = _run(app, function, calls, stop=stop, flat=flat, common=common)
+        outcome["by"] = f"{request.hostname}/{os.getpid()}"
+        backend.publish_result(request, _encoded(outcome), channel)
+
+
+def _run(  # noqa: PLR0913
+    app: Celery, function: str, calls: str | list[Any], *, stop: bool, flat: bool = False, common: str = ""
+) -> dict[str, Any]:
+    try:
+        target = resolve(app, function)
+        # Decoded here, so that the worker's main process only has to read a string.
+        items = kombu_json.loads(calls) if isinstance(calls, str) else calls
+        if common:
+            arguments, keywords = kombu_json.loads(common)
+            target = functools.partial(target, *arguments, **keywords)
+    except Exception as error:  # noqa: BLE001 - importing may raise anything
+        return _without_run(error, _traceback(error))
+    started = time.perf_counter()
+    values, errors = _call_all(_each_flat if flat else _each, target, items, stop=stop)
+    return {"values": values, "errors": errors, "seconds": time.perf_counter() - started}
+
+
+def _call_all(
+    each: Callable[..., None], target: Callable[..., Any], items: list[Any], *, stop: bool
+) -> tuple[list[Any], dict[str, Any]]:
+    values: list[Any] = []
+    errors: dict[str, Any] = {}
+    rest = iter(items)
+    while len(values) < len(items):
+        try:
+            each(target, rest, values)
+        except (SoftTimeLimitExceeded, WorkerShutdown, WorkerTerminate):
+            raise
+        except (Exception, SystemExit) as error:
+            if isinstance(error, SystemExit) and error.code == TERMINATED:
+                raise  # the worker lost its connection; the broker redelivers the message
+            errors[str(len(values))] = _description(error, _traceback(error))
+            values.append(None)
+            if stop:
+                break
+    return values, errors
+
+
+# Plain loops: `map` and `extend` would treat a function's StopIteration as the end of the items.
+def _each(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
+    for arguments in items:
+        if type(arguments) is dict:
+            values.append(target(*arguments["a"], **arguments["k"]))
+        else:
+            values.append(target(*arguments))
+
+
+def _each_flat(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
+    for argument in items:
+        values.append(target(argument))  # noqa: PERF401
+
+
+def _without_run(error: Exception, text: str = "") -> dict[str, Any]:
+    return {"values": [], "errors": {}, "error": _description(error, text), "seconds": 0.0}
+
+
+def _traceback(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))
+
+
+def _description(error: BaseException, text: str) -> dict[str, Any]:
+    kind = type(error)
+    try:
+        arguments = kombu_json.loads(kombu_json.dumps(error.args))
+    except (TypeError, ValueError):
+        arguments = [str(error)]
+    return {
+        "exc_module": kind.__module__,
+        "exc_type": kind.__qualname__,
+        "exc_message": size_limits.short_arguments(arguments),
+        "traceback": size_limits.shortened(text),
+    }
+
+
+def _encoded(outcome: dict[str, Any]) -> str:
+    """Serialize `outcome`, the return values and errors of a batch of calls, to JSON.
+
+    A return value that is too large or not serializable is replaced with an error. The others are kept.
+    """
+    try:
+        text = str(kombu_json.dumps(outcome))
+        if len(text) <= MAX_MESSAGE_SIZE:
+            return text
+    except (TypeError, ValueError, RecursionError):
+        pass
+    for number, value in enumerate(outcome["values"]):
+        if problem := _encoding_error(value):
+            outcome["values"][number] = None
+            outcome["errors"][str(number)] = _description(problem, "")
+    return str(kombu_json.dumps(outcome))
+
+
+def _encoding_error(value: Any) -> Exception | None:
+    try:
+        size_limits.check_result(kombu_json.dumps(value))
+    except ResultTooLargeError as error:
+        return error
+    except (TypeError, ValueError, RecursionError) as error:
+        return TypeError(f"the function returned a value that is not JSON-serializable: {error}")
+    return None
+
+
+def to_json(value: Any) -> str:
+    """Return `value` as JSON, or raise `BadInputError` if it is not serializable."""
+    try:
+        return str(kombu_json.dumps(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadInputError(
+            f"the arguments are not JSON-serializable: {error}",
+            next_step="pass numbers, strings, lists, dicts with string keys, dates, decimals or bytes",
+        ) from error
+
+
+def check_json(items: list[Any]) -> None:
+    """Raise `BadInputError` unless all `items` (arguments, or tuples of arguments) are JSON-serializable."""
+    types = set(map(type, items))
+    if types == {tuple}:
+        types = set(map(type, itertools.chain.from_iterable(items)))
+    if not types <= _PLAIN:
+        to_json(items)
+
+
+def chunk_size(app: celery.Celery) -> int:
+    """Return `CHUNK_SIZE`, or less if the broker needs it. Escaping in the message can double a chunk."""
+    return min(CHUNK_SIZE, size_limits.largest(app) // 4)
+
+
+def chunks(items: list[Any], size: int = CHUNK_SIZE) -> Iterator[tuple[str, int]]:
+    """Split `items` into chunks of `size` characters. Yield each chunk's JSON and number of items.
+
+    Raises:
+        BadInputError: An item is not JSON-serializable, or is too large on its own.
+    """
+    text = to_json(items)
+    if len(text) > size and len(items) > 1:
+        count = max(len(items) * size // len(text), 1)
+        for start in range(0, len(items), count):
+            yield from chunks(items[start : start + count], size)
+    else:
+        check_size(text)
+        yield text, len(items)
+
+
+def check_size(text: str) -> None:
+    """Raise `BadInputError` if `text`, the JSON of one call, does not fit in a message."""
+    # The message embeds the JSON as a string, which escapes these two characters.
+    size = len(text) + text.count('"') + text.count("\\")
+    if size > CALL_SIZE:
+        raise BadInputError(
+            f"the arguments of a call are {size / 2**20:.1f} MiB of JSON; the limit is"
+            f" {CALL_SIZE / 2**20:.0f} MiB",
+            next_step="store the data where workers can read it, and pass its location",
+        )

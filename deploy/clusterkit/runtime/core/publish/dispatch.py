@@ -1,0 +1,467 @@
+"""The background thread of a ``ClusterExecutor``: sends chunks of calls and collects their results.
+
+Workers publish the results of all chunks on one pub/sub channel, so a chunk needs no subscription of its own.
+The thread also polls for results, in case it missed a message.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import selectors
+import socket
+import threading
+import time
+from collections import deque
+from concurrent.futures import CancelledError, Future
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import redis.exceptions
+from celery import uuid
+from celery.states import READY_STATES
+from celery.utils.log import get_logger
+from kombu.utils import json as kombu_json
+
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.contract import stored_results
+from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.core.publish.frames import Maker
+from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
+from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
+
+if TYPE_CHECKING:
+    import logging
+    from collections.abc import Callable
+
+    from celery import Celery
+
+    from clusterkit.runtime.core.store import backend
+
+logger: logging.Logger = get_logger(__name__)
+
+#: Seconds between polls for all outstanding results.
+_POLL_INTERVAL: Final = 5.0
+#: Seconds without a result after which a worker process is assumed to have been replaced.
+_PROCESS_EXPIRY: Final = 60.0
+#: Seconds between attempts to reach the result store.
+_RETRY_INTERVAL: Final = 0.5
+#: Seconds between checks whether the main thread has exited.
+_TICK: Final = 0.5
+#: Results fetched or deleted per command.
+_BATCH: Final = 100
+_STORE_ERRORS: Final = (redis.exceptions.RedisError, OSError)
+
+#: The calls' return values, and their exceptions by call index.
+Outcomes = tuple[list[Any], dict[int, BaseException]]
+
+
+class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
+    """The worker's traceback, attached as ``__cause__`` to an exception that a call raised."""
+
+    def __init__(self, tb: str) -> None:
+        super().__init__(tb)
+        self.tb = tb
+
+    def __str__(self) -> str:
+        return f'\n"""\n{self.tb}"""'
+
+
+@dataclass(eq=False)
+class Chunk:
+    """Calls of one function that are sent to a worker together, in one task message.
+
+    Attributes:
+        calls: The arguments of all calls, as JSON.
+        count: The number of calls.
+        settle: A callback that receives the list of return values and a dict of call index -> exception.
+        claim: Whether ``future`` can still be cancelled after the message was sent.
+        future: The call's future, if the chunk consists of a single call.
+    """
+
+    function: str
+    calls: str
+    count: int
+    settle: Callable[[list[Any], dict[int, BaseException]], None]
+    stop: bool = False
+    claim: bool = False
+    flat: bool = False
+    common: str = ""
+    future: Any = None
+    sent_at: float = 0.0
+
+    def cancel(self) -> None:
+        """Mark ``future`` as cancelled and wake its waiters, once no worker can run the call."""
+        Future.cancel(self.future)  # the subclass would ask the result store again
+        self.fail(CancelledError())  # only notifies, unless the future is marked as running
+
+    def fail(self, error: BaseException) -> None:
+        """Fail every call with ``error``."""
+        self.settle(*self.failed(error))
+
+    def failed(self, error: BaseException) -> Outcomes:
+        """Return the ``(values, errors)`` pair that reports every call as failed with ``error``."""
+        return [None] * self.count, dict.fromkeys(range(self.count), error)
+
+
+class Work(Protocol):
+    """The function calls that were submitted to a ``ClusterExecutor`` but not yet sent to the broker."""
+
+    closed: bool
+
+    @property
+    def idle(self) -> bool:
+        """Whether no call is waiting to be sent."""
+
+    def close_if_idle(self) -> bool:
+        """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
+
+    def take_all(self) -> list[Any]:
+        """Remove and return all batches of unsent calls. Each batch has a ``fail`` method."""
+
+    def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
+        """Return the calls for the next message, or None if nothing should be sent now.
+
+        ``in_flight`` is the number of sent messages that await a result, and ``waited`` is the age of the
+        oldest, in seconds. ``processes`` is the number of worker processes that have returned results.
+        """
+
+    def measured(self, function: str, count: int, seconds: float) -> None:
+        """Record that ``count`` calls of ``function`` took ``seconds``."""
+
+
+class Dispatcher:
+    """Sends an executor's calls and collects their results, in a thread that starts with the first call."""
+
+    def __init__(self, app: Celery, work: Work, *, queue: str | None) -> None:
+        self._app, self._work = app, work
+        self._backend: backend.Backend = app.tasks[calls.CALL].backend
+        self._options: dict[str, Any] = {"queue": queue} if queue else {}
+        self._channel = self._backend.get_key_for_task(uuid()).decode()
+        self._makers: dict[str, Maker] = {}
+        self._pipeline: Pipeline | None = None
+        self._numbers = itertools.count()
+        #: Task id -> chunk without a result; only the thread changes it.
+        self._sent: dict[str, Chunk] = {}
+        self._revoked: deque[str] = deque()
+        #: Whether the last cancellation failed to reach the store.
+        self._store_failed = False
+        self._lock = threading.Lock()
+        #: Keys of results that were received, and of the claims of their chunks.
+        self._received: list[Any] = []
+        self._claims: list[str] = []
+        #: Worker process -> monotonic time of its last result.
+        self._processes: dict[str, float] = {}
+        self._listener: Any = None
+        self._polled_at = self._listen_at = 0.0
+        self._thread: threading.Thread | None = None
+        self._waker, self._wakened = socket.socketpair()
+        self._waker.setblocking(False)  # noqa: FBT003 - the standard library's signature
+        self._wakened.setblocking(False)  # noqa: FBT003
+        self._awake = False
+
+    # -- called from other threads
+
+    def wake(self) -> None:
+        """Start the thread, or wake it to check for work."""
+        with self._lock:
+            if self._thread is None:
+                # Not a daemon: as with the standard library's executors, exit waits for the calls.
+                self._thread = threading.Thread(target=self._run, name="ClusterExecutor", daemon=False)
+                self._thread.start()
+            if self._awake:
+                return
+            self._awake = True
+        with contextlib.suppress(BlockingIOError):
+            self._waker.send(b".")
+
+    def close(self) -> None:
+        """Signal the thread to exit once all calls have finished."""
+        self._work.closed = True
+        if self._thread is not None:
+            self.wake()
+
+    def join(self) -> None:
+        """Wait for the thread to exit."""
+        if self._thread is not None:
+            self._thread.join()
+
+    def cancel_sent(self) -> None:
+        """Cancel the sent calls that no worker has started. Give up if the result store is unreachable."""
+        for chunk in list(self._sent.values()):
+            if chunk.future is not None and not chunk.future.cancel() and self._store_failed:
+                break  # each further call would wait for the same timeout
+        if self._thread is not None:
+            self.wake()
+
+    def _revoke(self, task_id: str) -> bool:
+        """Cancel the sent task ``task_id`` in the result store. Return False if a worker may still run it."""
+        try:
+            revoked = self._backend.claim(calls.CLAIM + task_id, calls.CANCELLED, task_id, "")
+        except _STORE_ERRORS:
+            self._store_failed = True
+            return False
+        self._store_failed = False
+        if revoked:
+            self._revoked.append(task_id)
+            self.wake()
+        return revoked
+
+    # -- the thread
+
+    def _run(self) -> None:
+        try:
+            while not self._finished():
+                self._round()
+        except BaseException as error:
+            self._fail_all(error)
+            raise
+        finally:
+            self._delete_received()
+            if self._pipeline is not None:
+                self._pipeline.close()
+            self._stop_listening()
+
+    def _finished(self) -> bool:
+        over = self._work.closed or not threading.main_thread().is_alive()
+        return over and not self._sent and self._work.close_if_idle()
+
+    def _round(self) -> None:
+        self._listen()
+        self._send()
+        try:
+            self._wait(_TICK)
+            self._receive()
+        except _STORE_ERRORS as error:
+            self._lose(error)
+        while self._revoked:
+            if chunk := self._sent.pop(self._revoked.popleft(), None):
+                chunk.cancel()
+        if self._pipeline is not None:
+            self._publish(self._pipeline.poll)
+        if time.monotonic() - self._polled_at > _POLL_INTERVAL:
+            self._poll()
+
+    def _wait(self, seconds: float) -> None:
+        sockets: list[Any] = [self._wakened]
+        if self._listener is not None:
+            if self._listener.connection.can_read(timeout=0):
+                return
+            sockets.append(internals.redis_socket(self._listener.connection))
+        if self._pipeline is not None and self._pipeline.socket is not None:
+            sockets.append(self._pipeline.socket)
+        # select() cannot handle descriptors above 1023.
+        with selectors.DefaultSelector() as selector:
+            for sock in sockets:
+                selector.register(sock, selectors.EVENT_READ)
+            selector.select(seconds)
+        with self._lock:
+            # Drain first, then clear the flag: the other order could lose a wake-up.
+            with contextlib.suppress(BlockingIOError):
+                self._wakened.recv(1024)
+            self._awake = False
+
+    # -- sending
+
+    def _send(self) -> None:
+        while True:
+            oldest = next(iter(self._sent.values()), None)
+            waited = time.monotonic() - oldest.sent_at if oldest else 0.0
+            chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
+            if chunk is None:
+                return
+            self._publish(self._dispatch, chunk)
+
+    def _dispatch(self, chunk: Chunk) -> None:
+        task_id, function = uuid(), chunk.function
+        chunk.sent_at = time.monotonic()
+        self._sent[task_id] = chunk  # first, so that any error below can fail the chunk
+        maker = self._makers.get(function)
+        if maker is None:
+            options = {**self._options, "argsrepr": f"({function}, ...)"}
+            maker = self._makers[function] = Maker(self._app, self._app.tasks[calls.CALL], options)
+        if self._pipeline is None:
+            deadline = self._app.conf.get("clusterkit_publish_deadline")
+            self._pipeline = Pipeline(self._app, self, window=WINDOW, timeout=deadline)
+        args = (
+            function,
+            chunk.calls,
+            self._channel,
+            chunk.stop,
+            chunk.claim,
+            chunk.flat,
+            chunk.common,
+        )
+        try:
+            message = maker.message(next(self._numbers), task_id, args, {})
+        except MessageTooLargeError as error:  # the shared arguments plus one large call
+            self._sent.pop(task_id).fail(error)
+            return
+        if chunk.claim:
+            chunk.future.revoke = lambda: self._revoke(task_id)
+            if chunk.future.cancel_requested:
+                self._sent.pop(task_id).cancel()
+                return
+        self._pipeline.declare(maker.declare)
+        self._pipeline.send(message)
+        if self._work.idle:
+            self._pipeline.poll()
+
+    def _publish(self, act: Callable[..., Any], *args: Any) -> None:
+        """Run the publishing step ``act(*args)``. On an error, fail the affected calls and continue."""
+        try:
+            act(*args)
+        except Exception as error:  # noqa: BLE001 - passed to the futures
+            failed: list[str] = []
+            if self._pipeline is not None:
+                failed += [message.id for message in self._pipeline.unconfirmed]
+                self._pipeline.close()
+                self._pipeline = None
+            if not isinstance(error, PublishTimeoutError):
+                failed += [task_id for task_id, chunk in list(self._sent.items()) if chunk in args]
+            for chunk in [self._sent.pop(task_id, None) for task_id in failed]:
+                if chunk is not None:
+                    chunk.fail(error)
+            if isinstance(error, PublishTimeoutError):
+                self._fail_waiting(error)
+
+    def confirmed(self, message: Message) -> None:
+        """Ignore the broker's publisher confirm. A call is complete only when its result arrives."""
+
+    def refused(self, message: Message, reason: str) -> None:
+        """Fail the calls of a message that the broker refused."""
+        chunk = self._sent.pop(message.id, None)
+        if chunk is not None:
+            chunk.fail(RefusedError(f"the broker refused {chunk.function}: {reason}"))
+
+    def _fail_waiting(self, error: BaseException) -> None:
+        for batch in self._work.take_all():
+            batch.fail(error)
+
+    def _fail_all(self, error: BaseException) -> None:
+        self._work.closed = True
+        self._fail_waiting(error)
+        while self._sent:
+            self._sent.popitem()[1].fail(error)
+
+    # -- receiving results
+
+    def _listen(self) -> None:
+        if self._listener is not None or time.monotonic() < self._listen_at:
+            return
+        store: Any = self._backend.fail_fast_client
+        listener = store.pubsub(ignore_subscribe_messages=True)
+        try:
+            listener.subscribe(self._channel)
+            listener.get_message(timeout=_RETRY_INTERVAL)
+        except _STORE_ERRORS as error:
+            self._lose(error)
+        else:
+            self._listener = listener
+            self._poll()  # results published before the subscription
+
+    def _receive(self) -> None:
+        while self._listener is not None and self._listener.connection.can_read(timeout=0):
+            message = self._listener.get_message(timeout=0)
+            if message is not None:
+                self._take(message["data"])
+
+    def _poll(self) -> None:
+        self._polled_at = now = time.monotonic()
+        self._processes = {name: at for name, at in self._processes.items() if now - at < _PROCESS_EXPIRY}
+        outstanding = list(self._sent)
+        try:
+            for start in range(0, len(outstanding), _BATCH):
+                keys = [self._backend.get_key_for_task(task_id) for task_id in outstanding[start:][:_BATCH]]
+                for meta in self._backend.mget(keys):
+                    if meta:
+                        self._take(meta)
+            self._delete_received()
+        except _STORE_ERRORS as error:
+            self._lose(error)
+
+    def _lose(self, error: Exception) -> None:
+        logger.info("The executor lost its connection to the result store: %s", error)
+        self._stop_listening()
+        self._listen_at = time.monotonic() + _RETRY_INTERVAL
+
+    def _stop_listening(self) -> None:
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            with contextlib.suppress(*_STORE_ERRORS):
+                listener.close()
+
+    def _take(self, data: bytes) -> None:
+        try:
+            meta = _decode(data)
+            task_id, status = meta["task_id"], meta["status"]
+        except (ValueError, TypeError, KeyError) as error:
+            logger.warning("Cannot decode a worker's result: %s", error)
+            return
+        chunk = self._sent.get(task_id)
+        if status == "STARTED":
+            if chunk is not None and chunk.future is not None and not chunk.future.running():
+                with contextlib.suppress(RuntimeError):
+                    chunk.future.set_running_or_notify_cancel()
+            return
+        if status not in READY_STATES:
+            return  # the worker lost its connection, and the message will be redelivered
+        self._received.append(self._backend.get_key_for_task(task_id))
+        if len(self._received) >= _BATCH:
+            self._delete_received()
+        if chunk is None:
+            return  # cancelled, or a duplicate
+        del self._sent[task_id]
+        if _cancelled(meta["result"]):  # this answer can overtake the store's reply to `_revoke`
+            chunk.cancel()
+            return
+        if chunk.claim:
+            self._claims.append(calls.CLAIM + task_id)
+        try:
+            values, errors = self._outcomes(chunk, meta)
+        except Exception as error:  # noqa: BLE001 - passed to the futures
+            values, errors = chunk.failed(error)
+        chunk.settle(values, errors)
+
+    def _outcomes(self, chunk: Chunk, meta: dict[str, Any]) -> Outcomes:
+        result = meta["result"]
+        if isinstance(result, Exception):
+            return chunk.failed(result)
+        if meta["status"] != "SUCCESS":
+            return chunk.failed(self._exception(result, meta.get("traceback")))
+        self._processes[result["by"]] = time.monotonic()
+        if result.get("error"):
+            return chunk.failed(self._exception(result["error"], result["error"]["traceback"]))
+        values = result["values"]
+        self._work.measured(chunk.function, len(values), result["seconds"])
+        errors = {
+            int(number): self._exception(error, error["traceback"])
+            for number, error in result["errors"].items()
+        }
+        return values, errors
+
+    def _exception(self, stored: dict[str, Any], text: str | None) -> BaseException:
+        error: BaseException = self._backend.exception_to_python(stored)
+        if text:
+            error.__cause__ = RemoteTraceback(text)
+        return error
+
+    def _delete_received(self) -> None:
+        received, self._received = self._received, []
+        claims, self._claims = self._claims, []
+        # Separate commands: a producer's ACL allows each kind of key, but not both in one command.
+        for keys in filter(None, (received, claims)):
+            with contextlib.suppress(*_STORE_ERRORS):
+                self._backend.fail_fast_client.delete(*keys)
+
+
+def _decode(data: bytes) -> dict[str, Any]:
+    try:
+        meta: dict[str, Any] = stored_results.decode(data, loads=kombu_json.loads)
+    except Exception as error:  # noqa: BLE001 - decoders of an app's own types may raise anything
+        meta = {**stored_results.decode(data), "result": error}
+    return meta
+
+
+def _cancelled(result: Any) -> bool:
+    return isinstance(result, dict) and "cancelled" in result

@@ -1,0 +1,138 @@
+"""The part of the result backend that retries writes until a replica has confirmed them."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.runtime.compat.results.result_backend import BaseBackend
+from clusterkit.runtime.contract.store_keys import REPLICATED
+from clusterkit.runtime.core import server_waits
+from clusterkit.runtime.core.store.connection import (
+    NotConfirmedError,
+    RetryPolicy,
+    retry_timeout_of,
+    store_client,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import redis
+
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
+
+#: Milliseconds in which a replica must confirm a write.
+_CONFIRM_TIMEOUT = 2_000
+#: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
+_REPLICA_TIMEOUT_MS = 4_000
+#: The size limit of `try_together`, which copies the value several times.
+SMALL_VALUE = 65_536
+#: Bytes of arguments that fit in one TCP segment. Only so short a request may have a command after WAIT:
+#: Valkey 9.0 and 9.1 never answer one that arrives in parts while the client waits (valkey #4531).
+_ONE_SEGMENT = 1_000
+
+
+def wait_for_replica(store: redis.Redis) -> None:
+    """Wait until a replica has all writes made to ``store`` so far.
+
+    Raises:
+        NotConfirmedError: no replica confirmed the writes within 4 seconds.
+    """
+    with store.pipeline(transaction=False) as pipeline:
+        # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
+        pipeline.set(REPLICATED, "", ex=60)
+        pipeline.wait(1, _REPLICA_TIMEOUT_MS)
+        if not pipeline.execute()[-1]:
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the latest write"
+                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; check whether the replicas are down or lagging"
+            )
+
+
+class ReplicatedBackend(BaseBackend):
+    """A backend whose ``client`` retries each command for `retry_timeout` seconds."""
+
+    @cached_property
+    def cluster(self) -> ClusterFile:
+        """The cluster file (addresses and credentials) that this process uses."""
+        cluster: ClusterFile = self.app.conf.clusterkit_cluster_file
+        return cluster
+
+    @cached_property
+    def retry_timeout(self) -> float | None:
+        """The seconds for which a command is retried; None means forever."""
+        return retry_timeout_of(self.cluster)
+
+    @cached_property
+    def fail_fast_client(self) -> redis.Redis:
+        """A client that never retries, for callers that must detect a lost connection at once."""
+        return store_client(self.cluster, retry_for=0)
+
+    def create_client(self) -> redis.Redis:
+        """Return a Redis client for the result store that retries commands for `retry_timeout` seconds."""
+        return store_client(self.cluster, retry_for=self.retry_timeout)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:  # noqa: ARG002 - Celery's signature
+        """Return False, so that Celery does not retry: the Redis client has already done so."""
+        return False
+
+    def ensure(self, fun: Callable[..., Any], args: tuple[Any, ...], **_: Any) -> Any:
+        """Return ``fun(*args)``, retrying for up to `retry_timeout` seconds."""
+        policy = RetryPolicy(self.retry_timeout, self.cluster)
+        return policy.call_with_retry(lambda: fun(*args), lambda *_: None)
+
+    def replicated(self, write: Callable[[Any], object]) -> Any:
+        """Run the command that ``write(pipeline)`` queues, wait for a replica, and return the reply."""
+        with self.client.pipeline(transaction=False) as pipe:
+            write(pipe)
+            self.request_confirmation(pipe)
+            replies = pipe.execute()
+        self.check_confirmation(replies)
+        return replies[0]
+
+    def try_write(self, key: bytes, value: str | bytes) -> bool:
+        """Store a small result and notify its Redis subscribers, without retrying. Return True on success.
+
+        Return False if ``value`` is too large, the write fails, or the store has replicas and none confirms
+        the write. The caller should then use `set`, which is slower but retries and accepts large values.
+        """
+        return len(value) <= SMALL_VALUE and self.try_together((key, value)) == b"+OK"
+
+    def try_together(self, result: tuple[bytes, str | bytes] | None, *others: list[bytes]) -> bytes | None:
+        """Store ``result`` (key, value), if any, and run the commands ``others``, in one round trip.
+
+        Return the raw reply to the last write, or None if the attempt fails or no replica confirms it.
+        """
+        writes, notices = [*others], []
+        if result:
+            key, value = result
+            data = value.encode() if isinstance(value, str) else value
+            writes.insert(0, [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])])
+            notices.append([b"PUBLISH", key, data])
+        wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
+        commands = [*writes, *wait, *notices]
+        is_split = (
+            wait and notices and sum(len(word) for command in commands for word in command) > _ONE_SEGMENT
+        )
+        with server_waits.request():
+            replies: list[bytes] | None = self.client.try_once(commands[:-1] if is_split else commands)
+            if not replies or (wait and replies[len(writes)] == b":0"):
+                return None
+            return None if is_split and not self.client.try_once(notices) else replies[len(writes) - 1]
+
+    def request_confirmation(self, pipe: Any) -> None:
+        """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
+        if self.cluster.store_is_replicated:
+            pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
+
+    def check_confirmation(self, replies: list[Any]) -> None:
+        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
+        if self.cluster.store_is_replicated and not replies[1]:
+            if not self.cluster.result_master:
+                # The store's name may have moved to a new primary. Only a new connection finds out.
+                self.client.connection_pool.disconnect(inuse_connections=False)
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the latest write in time, so a failover could lose"
+                " that write. Check that the replicas are running and can reach the master"
+            )

@@ -1,0 +1,106 @@
+"""The kit's pages in Flower (docs/howto/pages.md). Flower's configuration file calls `install`.
+
+The pages are rendered on the server and have no inline script or style sheet, so they need no exception in
+the proxy's content security policy. Tornado's templates escape every value.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import flower.urls
+from tornado import template, web
+
+from clusterkit.runtime.compat import registry
+from clusterkit.runtime.monitor.flower import api, recording
+from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.flower.home import HomePage
+from clusterkit.runtime.monitor.flower.queues import QueuesPage
+from clusterkit.runtime.monitor.flower.schedule import SchedulePage
+from clusterkit.runtime.monitor.flower.site import Site
+from clusterkit.runtime.monitor.flower.stack import StackPage
+from clusterkit.runtime.monitor.flower.task import TaskPage
+from clusterkit.runtime.monitor.flower.tasks import TasksPage
+from clusterkit.runtime.monitor.flower.workers import WorkerPage, WorkersPage
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.monitor.flower.page import Page
+
+logger = logging.getLogger(__name__)
+
+_PAGES: Final[tuple[type[Page], ...]] = (
+    HomePage,
+    WorkersPage,
+    WorkerPage,
+    QueuesPage,
+    SchedulePage,
+    FailuresPage,
+    TasksPage,
+    TaskPage,
+    StackPage,
+)
+#: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
+#: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
+_SWITCH_INTERVAL: Final = 0.0003
+_LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
+  class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
+_TABS: Final = "".join(
+    _LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab
+)
+#: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
+_EDITS: Final = (
+    ("base.html", "</head>", "{% block head %}{% end %}</head>"),
+    ("base.html", "<main .*?>", r'\g<0>{% block banner %}{% include "banner.html" %}{% end %}'),
+    # The kit's pages leave out these scripts, which would look for Flower's tables at the same URLs.
+    (
+        "base.html",
+        r"(?s)<script[^>]*jquery.*flower\.js.*?</script>",
+        r"{% block flower_scripts %}\g<0>{% end %}",
+    ),
+    ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
+    ("navbar.html", "(?=<li )", _LINK.replace("NAME", HomePage.name).replace("TAB", "Overview")),
+    ("navbar.html", "</ul>", f"{_TABS}</ul>"),
+    ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
+)
+
+
+def install(
+    *, retry_file: str = "", broker_api: str = "", broker_ca: str = "", admin: tuple[str, str] = ("", "")
+) -> None:
+    """Add the pages to Flower. Call this before Flower starts.
+
+    The administrator's Flower passes ``retry_file``, the path of its credentials for actions, and the URL
+    ``broker_api``, whose CA certificate is the file ``broker_ca``.
+    The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
+    """
+    registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
+    sys.setswitchinterval(_SWITCH_INTERVAL)
+    here, settings = Path(__file__).parent, flower.urls.settings
+    paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
+    templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
+    for name, pattern, replacement in _EDITS:
+        templates[name], matches = re.subn(pattern, replacement, templates[name], count=1)
+        if not matches:
+            logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
+    settings["template_loader"] = template.DictLoader(templates)
+    site = Site(retry_file, broker_api, broker_ca) if retry_file else None
+    if site:
+        # Not an argument, because a rollback gives the same call to the Flower of an older release.
+        site.recorder = recording.start(Path(retry_file).with_name("history.json"))
+        site.recorder.empty_queues = site.empty_queues
+        flower.urls.handlers.insert(
+            0, web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder})
+        )
+    options = {"site": site, "admin": admin}
+    replaced = {page.name for page in _PAGES}
+    flower.urls.handlers[:] = [
+        web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
+        *api.ROUTES,
+        web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
+        *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
+        *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),
+    ]

@@ -1,0 +1,163 @@
+"""Flower's task API, served from the history with Flower's parameters and fields."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from datetime import UTC, datetime
+from http import HTTPStatus
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from flower.api import BaseApiHandler
+from flower.utils import search
+from flower.utils.tasks import SORT_KEYS
+from tornado import web
+
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.monitor.history.tasks import Task
+
+HISTORY: Final = History(Path(schema.FILE))
+#: The outcome of an attempt -> Flower's field for its time.
+_ENDS: Final = {
+    "SUCCESS": "succeeded",
+    "FAILURE": "failed",
+    "RETRY": "retried",
+    "REVOKED": "revoked",
+    "REJECTED": "rejected",
+    "REQUEUED": "rejected",
+}
+#: A parameter of `/api/tasks`, and a qualifier in its `search` -> the field of `Filter`.
+_PARAMETERS: Final = {"taskname": "name", "workername": "node", "state": "state"}
+_QUALIFIERS: Final = {"worker": "node", "state": "state"}
+
+
+def iso_time(seconds: float | None) -> str | None:
+    """Return a Unix time in ISO 8601 and UTC."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat() if seconds else None
+
+
+def flower_fields(task: Task) -> dict[str, Any]:
+    """Return the fields of Celery's `events.state.Task` except `children`, and `Task.uncertain`."""
+    fields: dict[str, Any] = dict.fromkeys(("received", "started", "retries", "runtime", *_ENDS.values()))
+    for attempt in task.attempts:
+        fields |= {name: attempt.get(name, fields[name]) for name in ("received", "started", "retries")}
+        if attempt["state"] in _ENDS:
+            fields[_ENDS[attempt["state"]]] = attempt.get("ended")
+        if attempt["state"] == "SUCCESS":
+            fields["runtime"] = attempt.get("runtime")
+    is_described = task.sent or fields["received"]  # unlike a step that was never sent
+    root_id = task.root_id or (task.id if is_described else "")
+    return fields | {
+        **{name: getattr(task, name) or None for name in ("name", "args", "kwargs", "result", "traceback")},
+        **dict.fromkeys(("root", "root_id"), root_id or None),
+        **dict.fromkeys(("parent", "parent_id"), task.parent_id or None),
+        **dict.fromkeys(("client", "clock", "exchange")),  # not recorded
+        "uuid": task.id,
+        "state": task.state,
+        "uncertain": task.uncertain,
+        "sent": task.sent,
+        "timestamp": task.updated,
+        "eta": iso_time(task.due),
+        "expires": iso_time(task.expires),
+        "worker": task.node or None,
+        "routing_key": task.queue or None,
+        "exception": task.error or None,
+    }
+
+
+class _Reader(BaseApiHandler):
+    def read(self, *path: str) -> dict[str, Any]:
+        """Return the answer. This runs outside the event loop."""
+        raise NotImplementedError
+
+    @web.authenticated
+    async def get(self, *path: str) -> None:
+        try:
+            self.write(await asyncio.to_thread(self.read, *path))
+        except search.QuerySyntaxError as error:
+            self.set_status(HTTPStatus.BAD_REQUEST)
+            self.write({"error": str(error)})
+        except HistoryError as error:
+            raise web.HTTPError(HTTPStatus.SERVICE_UNAVAILABLE, "%s", error) from error
+
+
+class _TaskList(_Reader):
+    def read(self, *_: str) -> dict[str, Any]:
+        most = self.application.options.max_tasks
+        limit = min(max(self.get_argument("limit", most, type=int), 0), most)
+        offset = min(max(self.get_argument("offset", 0, type=int), 0), 2**62)
+        order = self.get_query_argument("sort_by", "")
+        key = order.lstrip("-")
+        if not order:
+            tasks = [flower_fields(task) for task in HISTORY.search(self._filter(), limit, offset)]
+        elif key in SORT_KEYS:  # no index has these orders, so only the newest matches are sorted
+            tasks = [flower_fields(task) for task in HISTORY.search(self._filter(), most)]
+            tasks.sort(key=lambda task: (task[key] is not None, task[key]), reverse=key != order)
+            tasks = tasks[offset : offset + limit]
+        else:
+            raise web.HTTPError(HTTPStatus.BAD_REQUEST, "sort_by must be one of %s", sorted(SORT_KEYS))
+        children = HISTORY.children([task["uuid"] for task in tasks])
+        return {task["uuid"]: task | {"children": children[task["uuid"]]} for task in tasks}
+
+    def _filter(self) -> Filter:
+        values: dict[str, Any] = {"text": ""}
+        for parameter, field in _PARAMETERS.items():
+            value = self.get_query_argument(parameter, "")
+            values[field] = "" if value == "All" else value
+        query = search.parse_query(self.get_query_argument("search", ""))
+        for term in query.children if isinstance(query, search.And) else {query} - {search.MatchAll()}:
+            if not isinstance(term, search.Term) or term.field == "result":
+                raise search.QuerySyntaxError("The task history supports neither OR nor result:")
+            if term.field in _QUALIFIERS:
+                values[_QUALIFIERS[term.field]] = term.value
+            else:
+                values["text"] += f" {term.value}"
+        start = self._time("received_start")
+        wanted = Filter(
+            **values, since=start, received_since=start, received_until=self._time("received_end")
+        )
+        return replace(wanted, state=wanted.state.upper())
+
+    def _time(self, parameter: str) -> float | None:
+        text = self.get_query_argument(parameter, "")
+        try:
+            return time.mktime(time.strptime(text, "%Y-%m-%d %H:%M")) if text else None
+        except ValueError as error:
+            raise web.HTTPError(HTTPStatus.BAD_REQUEST, "%s must be YYYY-MM-DD HH:MM", parameter) from error
+
+
+class _TaskInfo(_Reader):
+    def read(self, *path: str) -> dict[str, Any]:
+        task = HISTORY.task(path[0])
+        if not task:
+            raise web.HTTPError(HTTPStatus.NOT_FOUND, "Unknown task '%s'", path[0])
+        return flower_fields(task) | {"children": HISTORY.children([task.id])[task.id]}
+
+
+class _TaskTypes(_Reader):
+    def read(self, *_: str) -> dict[str, Any]:
+        return {"task-types": HISTORY.names()}
+
+
+class _Send(BaseApiHandler):
+    @web.authenticated
+    def post(self) -> None:
+        raise web.HTTPError(
+            HTTPStatus.FORBIDDEN,
+            "Flower may not send tasks, so that its password cannot run code on the workers."
+            " Use `clusterkit submit`, or a producer's credentials (docs/howto/producers.md).",
+        )
+
+
+#: These precede Flower's own routes.
+ROUTES: Final = (
+    ("/api/tasks", _TaskList),
+    ("/api/task/info/(.*)", _TaskInfo),
+    ("/api/task/types", _TaskTypes),
+    ("/api/task/(?:apply|async-apply|send-task)/.+", _Send),
+)

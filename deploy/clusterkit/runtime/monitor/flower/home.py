@@ -1,0 +1,117 @@
+"""The home page: the cluster's problems and load now, and what happened in the last hour, day or week."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from redis.exceptions import RedisError
+
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.flower.api import HISTORY
+from clusterkit.runtime.monitor.flower.page import Page
+from clusterkit.runtime.monitor.flower.workers import read_nodes
+from clusterkit.runtime.monitor.history import summary
+from clusterkit.runtime.monitor.history.queries import HistoryError
+from clusterkit.runtime.monitor.history.schema import HOUR
+from clusterkit.runtime.monitor.queues import health
+
+#: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
+_REUSE: Final = 30
+_MINUTE: Final = 60
+#: Period, task name and queue -> when the summary expires on the monotonic clock, and the summary.
+_summaries: Final[dict[tuple[str, str, str], tuple[float, dict[str, Any]]]] = {}
+_lock: Final = threading.Lock()
+
+
+class HomePage(Page):
+    """Serves the page. The query arguments `period`, `name` and `queue` select the history."""
+
+    name, path, is_live = "main", "/", True
+
+    async def contents(self, *_: str) -> dict[str, Any]:
+        """Return the present state and the history. Either is shown even if the other cannot be read."""
+        period = self.get_query_argument("period", "")
+        if period and period not in summary.PERIODS:
+            raise BadInputError(f"unknown period {period!r}", next_step="choose hour, day or week")
+        chosen = {key: self.get_query_argument(key, "") for key in ("name", "queue")}
+        values = await asyncio.to_thread(self._present)
+        remarks = values["remarks"]
+        nodes = await read_nodes(self)
+        values["online"] = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
+        # The banner names a killed node only when its last report has expired.
+        remarks += [
+            f"worker node {node['name']} sends no heartbeat"
+            for node in nodes
+            if node["state"] == "No heartbeat"
+        ]
+        try:
+            values |= await asyncio.to_thread(_past, period, **chosen)
+        except HistoryError as error:
+            values |= {"charts": None, "events": []}
+            remarks.append(str(error))
+        remarks += [
+            f"task {event['name']} is failing now" for event in values["events"] if event.get("is_current")
+        ]
+        return values | {"chosen": chosen, "queues": [*self.site.file.queues]}
+
+    def _present(self) -> dict[str, Any]:
+        counts: dict[str, int] = {}
+        remarks: list[str] = []
+        with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
+            overview = self.site.cached(self.site.queues)
+            queues = overview["queues"]
+            counts["delayed"] = overview["delayed"]
+            if all(queue["ready"] is not None for queue in queues):
+                counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
+            remarks += [
+                f"queue {queue['name']} is paused: {queue['paused']['reason']}"
+                for queue in queues
+                if queue["paused"]
+            ]
+            remarks += [
+                problem.what for problem in health.of_retries(self.site.cached(self.site.reports).values())
+            ]
+        return {"counts": counts, "remarks": remarks}
+
+    def get_template_namespace(self) -> dict[str, Any]:
+        """Add the functions that format times and links."""
+        return super().get_template_namespace() | {
+            "periods": summary.PERIODS,
+            "utc": lambda moment: time.strftime("%a %d %b %H:%M:%S", time.gmtime(moment)),
+            "duration": duration,
+            "seconds": _run_time,
+            "link": self._link,
+        }
+
+    def _link(self, page: str, chosen: dict[str, str], **changes: object) -> str:
+        query = {key: value for key, value in (chosen | changes).items() if value}
+        return f"{self.reverse_url(page)}?{urlencode(query)}"
+
+
+def _past(period: str, name: str, queue: str) -> dict[str, Any]:
+    period = period or ("day" if HISTORY.coverage().since < time.time() - HOUR else "hour")
+    key = (period, name, queue)
+    with _lock:
+        for old, (expires, _) in list(_summaries.items()):
+            if expires < time.monotonic():
+                del _summaries[old]
+        if key not in _summaries:
+            started = time.thread_time()
+            values = summary.read(HISTORY, period, time.time(), name, queue)
+            values |= {"period": period, "names": HISTORY.names()}
+            _summaries[key] = (time.monotonic() + _REUSE * (time.thread_time() - started), values)
+        return _summaries[key][1]
+
+
+def _run_time(seconds: float | None) -> str:
+    if seconds is None:
+        return "unknown"
+    if seconds < 1:
+        return f"{seconds * 1000:.1f} ms"
+    return f"{seconds:.1f} s" if seconds < _MINUTE else duration(round(seconds))

@@ -1,0 +1,258 @@
+"""The base of the kit's pages: layout, the viewer's relay, and confirmed, audited actions.
+
+RabbitMQ's permission to read a queue also allows purging it. The read-only Flower therefore connects to
+nothing for these pages, and gets their contents from the administrator's Flower.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import logging
+import os
+import shlex
+import socket
+import time
+import urllib.request
+import uuid
+from dataclasses import dataclass
+from datetime import datetime
+from http import HTTPStatus
+from http.client import HTTPException
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+from urllib.parse import urlsplit
+
+from flower.views import BaseHandler
+from redis.exceptions import RedisError
+from tornado import web
+
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
+from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.monitor.queues.dead_message import readable
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.monitor.flower.site import Site
+
+logger = logging.getLogger(__name__)
+
+#: Seconds to wait for an action, or for the administrator's Flower. The proxy waits 60 s for the page.
+_TIMEOUT: Final = 50.0
+#: The cookie that carries an action's outcome across the redirect. A cookie holds 4 KB.
+_OUTCOME, _MAX_OUTCOME = "outcome", 600
+#: The latest confirmed actions, by their forms' tokens, and how many are kept.
+_confirmed: Final[dict[str, asyncio.Future[str]]] = {}
+_MAX_CONFIRMED: Final = 100
+#: The exit code of a command whose change a worker node has not confirmed.
+_UNHEALTHY: Final = 7
+#: Makes browsers load the style sheet and the script again after an upgrade.
+_STARTED: Final = int(time.time())
+
+
+@dataclass(frozen=True)
+class Action:
+    """What a form asks for."""
+
+    command: tuple[str, ...]
+    """For the audit log: the equivalent arguments of `clusterkit`, or plain words if there is no command."""
+    question: str
+    button: str
+    detail: str = ""
+    needs_reason: bool = False
+    """Whether the confirmation has the required field `reason`."""
+    fields: tuple[tuple[str, str], ...] = ()
+    """Hidden fields that the confirmation adds to the form."""
+    items: tuple[str, ...] = ()
+    """What the action affects, one line each."""
+
+
+class UnconfirmedError(Exception):
+    """An action was saved, but has not taken effect everywhere. The message is the outcome to show."""
+
+
+class Page(BaseHandler):
+    """A page at ``path``, rendered from `templates/NAME.html`. ``tab`` is its label in the navigation bar."""
+
+    name: ClassVar[str]
+    path: ClassVar[str]
+    tab: ClassVar[str] = ""
+    is_live: ClassVar[bool] = False
+    """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
+    action_timeout: ClassVar[float] = _TIMEOUT
+    late_outcome: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
+    """The outcome that is shown if `act` takes more than ``action_timeout`` seconds."""
+    problems: list[str] | None = None
+    """What the banner lists; None if that is unknown."""
+
+    async def contents(self, *path: str) -> dict[str, Any]:
+        """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
+
+        The variable `redirect` sends the browser to this page with another ``path``.
+
+        This and the next two methods run only in the administrator's Flower, and must not block its event
+        loop. The page shows a `ClusterkitError` or a `RedisError` that they raise.
+        """
+        raise NotImplementedError
+
+    async def action(self, *path: str) -> Action:
+        """Describe what the posted form asks for, without changing anything."""
+        raise NotImplementedError
+
+    async def act(self, *path: str) -> str:
+        """Carry out the confirmed form, and return a sentence about the outcome.
+
+        Raises:
+            UnconfirmedError: the change has not taken effect everywhere.
+        """
+        raise NotImplementedError
+
+    def affected(self) -> list[str]:
+        """Return what `act` has changed, if only `act` can know. The audit log adds it to the command."""
+        return []
+
+    def initialize(self, site: Site | None, admin: tuple[str, str]) -> None:
+        """Store the connections, or else the URL and login of the administrator's Flower."""
+        self._admin, self.may_act = admin, site is not None
+        if site:
+            self.site = site
+        self.set_header("Cache-Control", "no-store")
+
+    def check_xsrf_cookie(self) -> None:
+        """Require the form's XSRF token, which Flower does not check for users who log in with a password."""
+        super().check_xsrf_cookie()
+        web.RequestHandler.check_xsrf_cookie(self)
+
+    @property
+    def who(self) -> str:
+        """The authenticated login, as the audit log names it."""
+        login = base64.b64decode(self.request.headers["Authorization"].split()[1]).decode().partition(":")[0]
+        return f"{login} via Flower on {socket.gethostname()}"
+
+    def get_template_namespace(self) -> dict[str, Any]:
+        """Add the variables that every template has."""
+        return {
+            **super().get_template_namespace(),
+            "may_act": self.may_act,
+            "admin_url": urlsplit(self._admin[0]).path + self._address(),
+            "asset": lambda name: f"{self.reverse_url('kit', name)}?v={_STARTED}",
+            "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
+            "text": readable,
+            "is_live": self.is_live,
+            "is_busy": False,
+            "outcome": "",
+            "error": "",
+        }
+
+    @web.authenticated
+    async def get(self, *path: str) -> None:
+        """Show the page. With `format=json`, send its variables instead."""
+        values = await self._values(*path)
+        if self.get_query_argument("format", "") == "json":
+            self.write(values)
+            return
+        if "redirect" in values:
+            self.redirect(self.reverse_url(self.name, *values["redirect"]))
+            return
+        if outcome := self.get_secure_cookie(_OUTCOME):
+            self.clear_cookie(_OUTCOME)
+            values["outcome"] = outcome.decode()
+        self._show(values, "")
+
+    @web.authenticated
+    async def post(self, *path: str) -> None:
+        """Ask for confirmation of an action, or carry out a confirmed one, once even after a double click."""
+        if not self.may_act:
+            logger.warning("refused an action of %s on the page %s", self.who, self.name)
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can change anything")
+        try:
+            action, token = await self.action(*path), self.get_body_argument("token", uuid.uuid4().hex)
+            if not self.get_body_argument("confirmed", ""):
+                names = (name for name in self.request.body_arguments if name != "_xsrf")
+                fields = [
+                    (name, argument)
+                    for name in names
+                    for argument in self.get_body_arguments(name, strip=False)
+                ]
+                self.problems = await asyncio.to_thread(self.site.cached, self.site.problems)
+                self.render("confirm.html", action=action, fields=[*fields, *action.fields, ("token", token)])
+                return
+            running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))
+            _confirmed[token] = running
+            for old in [*_confirmed][:-_MAX_CONFIRMED]:
+                del _confirmed[old]
+            await asyncio.wait([running], timeout=self.action_timeout)
+            outcome = running.result() if running.done() else self.late_outcome
+        except (ClusterkitError, RedisError) as error:
+            self.set_status(HTTPStatus.CONFLICT)
+            self._show(await self._values(*path), explained(error))
+            return
+        self.set_secure_cookie(_OUTCOME, readable(outcome)[:_MAX_OUTCOME], expires_days=None)
+        self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
+
+    async def _audited(self, action: Action, *path: str) -> str:
+        """Call `act`, and record it as an `AuditEntry` in the result store and in Flower's log."""
+        started = datetime.now().astimezone()
+        logger.warning("%s starts %s", self.who, readable(AUDIT_PREFIX + shlex.join(action.command)))
+        result: dict[str, Any] = {"outcome": "failed", "code": 1}
+        try:
+            outcome = await self.act(*path)
+            result = {"outcome": "ok", "code": 0}
+        except UnconfirmedError as error:
+            outcome = str(error)
+            result |= {"code": _UNHEALTHY, "error": readable(outcome)}
+        except ClusterkitError as error:
+            result |= {"code": error.exit_code, "error": readable(str(error).partition("\n")[0])}
+            raise
+        finally:
+            command = readable(AUDIT_PREFIX + shlex.join([*action.command, *self.affected()]))
+            entry = {"since": started.isoformat(timespec="seconds"), "who": self.who, "command": command}
+            result |= {"seconds": round(time.time() - started.timestamp(), 1), "id": uuid.uuid4().hex}
+            line, note = json.dumps(entry | result | {"pid": os.getpid()}), ""
+            logger.warning("audit: %s", line)
+            try:
+                await asyncio.to_thread(self.site.admin_store.rpush, AUDIT, line)
+            except RedisError as error:
+                note = f" Only Flower's log records this action, because the result store failed: {error}"
+        return outcome + note
+
+    def _show(self, values: dict[str, Any], error: str) -> None:
+        self.problems = values.get("problems")
+        if "unavailable" in values:
+            self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
+        template = "page.html" if "unavailable" in values else f"{self.name}.html"
+        self.render(template, **values | {"error": error or values.get("unavailable", "")})
+
+    async def _values(self, *path: str) -> dict[str, Any]:
+        values: dict[str, Any] = {}
+        try:
+            if not self.may_act:
+                return await asyncio.to_thread(self._relay)
+            values["problems"] = await asyncio.to_thread(self.site.cached, self.site.problems)
+            return await self.contents(*path) | values
+        except (ClusterkitError, RedisError) as error:
+            return values | {"unavailable": explained(error)}
+
+    def _address(self) -> str:
+        """Return the request's path and query, relative to Flower's root."""
+        return str(self.request.uri).removeprefix(self.reverse_url("main"))
+
+    def _relay(self) -> dict[str, Any]:
+        url, login = self._admin
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        opener.addheaders = [("Authorization", f"Basic {base64.b64encode(login.encode()).decode()}")]
+        path, _, query = self._address().partition("?")
+        try:
+            with opener.open(f"{url}{path}?{query}&format=json", timeout=_TIMEOUT) as response:
+                return dict(json.load(response))
+        except (OSError, HTTPException, ValueError) as error:
+            raise ClusterUnreachableError(
+                f"the service flower-admin, which provides this page's contents, is not responding: {error}",
+                next_step="check clusterkit cluster status",
+            ) from error
+
+
+def explained(error: ClusterkitError | RedisError) -> str:
+    """Return the message of ``error``, followed by the next step."""
+    if isinstance(error, RedisError):
+        return f"the result store failed: {error}. Next: check clusterkit cluster status"
+    return f"{error}. Next: {error.next_step}" if error.next_step else str(error)

@@ -1,0 +1,44 @@
+"""The Stack page, to which the Task page of a running task leads an administrator."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from http import HTTPStatus
+from typing import Any
+
+from tornado import web
+
+from clusterkit.runtime.contract.replies import stack_text
+from clusterkit.runtime.monitor.flower.page import Action, Page
+from clusterkit.runtime.monitor.queues import running
+
+
+class StackPage(Page):
+    """Shows `running.stack`. With the query `sample`, it first samples the task for ``seconds``."""
+
+    name, path, seconds = "stack", "/stack/(.+)", 10
+    stack_text = staticmethod(stack_text)
+
+    def prepare(self) -> None:
+        """Refuse the request in the read-only Flower: a viewer may not give workers any work."""
+        if not self.may_act:
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can read a stack")
+        super().prepare()
+
+    async def contents(self, *path: str) -> dict[str, Any]:
+        """Return the task with its stack, and its samples as a file for speedscope."""
+        if self.get_query_argument("sample", ""):
+            command = ("task", "stack", *path, f"--seconds={self.seconds}")
+            await self._audited(Action(command, "", "Sample"), *path)
+            task = self._sampled
+        else:
+            task = await asyncio.to_thread(running.stack, self.capp, self.site.store, path[0], 0)
+        return {"task": task, "speedscope": base64.b64encode(running.speedscope(task).encode()).decode()}
+
+    async def act(self, *path: str) -> str:
+        """Sample the task. This is audited because it gives the worker work, unlike other views."""
+        self._sampled = await asyncio.to_thread(
+            running.stack, self.capp, self.site.store, path[0], self.seconds
+        )
+        return ""

@@ -1,0 +1,120 @@
+// Draws the charts of the Overview page with uPlot, from the `charts` of `monitor.history.summary.read`.
+const HEIGHT = 170;
+const count = (value) => value.toLocaleString("en");
+function seconds(value) {
+  const [size, unit] = [[3600, "h"], [60, "min"], [1, "s"]].find(([size]) => value >= size) ?? [0.001, "ms"];
+  return value ? `${Number((value / size).toPrecision(3))} ${unit}` : "0";
+}
+// The steps of an axis of seconds. uPlot's own would give "1.67 min".
+const DURATIONS = [1e-5, 1e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400, 604800, 6048000];
+// Each series has a field, a label and a colour. The first is drawn as bars.
+const CHARTS = {
+  throughput: {format: count, series: [["succeeded", "Succeeded", "success"]]},
+  failures: {format: count, series: [["failed", "Failed", "danger"], ["retried", "Retried", "warning"]]},
+  wait: {format: seconds, series: [["wait_mean", "Mean", "success"], ["wait_max", "Longest", "text-muted"]]},
+  run: {format: seconds, series: [["run_mean", "Mean", "success"], ["run_max", "Longest", "text-muted"]]},
+};
+const plots = {};
+let data;
+const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--flower-${name}`);
+const utc = (time) => new Date(time * 1000).toUTCString(); // "Sun, 03 Jan 2027 04:05:00 GMT"
+const day = (time) => utc(time).slice(0, 7).replace(",", "");
+const clock = (time) => utc(time).slice(17, 22);
+
+// A new history fills the chart from its start, the end of the first gap, with at least eight points.
+function timeRange() {
+  const first = data.time.findLast((time) => time <= Math.min(data.gaps[0][1], data.time.at(-8)));
+  return [first ?? data.time[0], data.time.at(-1) + data.step];
+}
+
+function drawMarks(plot) {
+  const {ctx, bbox: {left, top, width, height}} = plot;
+  const pixel = uPlot.pxRatio;
+  const position = (time) => Math.max(plot.valToPos(time, "x", true), left);
+  ctx.save();
+  Object.assign(ctx, {font: `${11 * pixel}px sans-serif`, textAlign: "left", textBaseline: "bottom"});
+  for (const [since, until] of data.gaps.filter(([, until]) => until > plot.scales.x.min)) {
+    const span = Math.max(position(until) - position(since), 2 * pixel);
+    ctx.fillStyle = "#8884";
+    ctx.fillRect(position(since), top, span, height);
+    ctx.fillStyle = colour("text-muted");
+    if (span > 90 * pixel) ctx.fillText("Not recorded", position(since) + 6 * pixel, top + 18 * pixel);
+  }
+  ctx.fillStyle = colour("active");
+  const labels = []; // releases that lie under one label are counted, because a name could mean any of them
+  for (const [time, release] of [...data.releases].reverse()) {
+    const x = position(time);
+    ctx.fillRect(x, top - 4 * pixel, pixel, height + 4 * pixel);
+    const later = labels.at(-1);
+    const free = later ? later.start - 6 * pixel : left + width;
+    const start = Math.min(x, free - Math.max(ctx.measureText(release).width, 60 * pixel));
+    if (later && (x > free || start < 0)) later.names.push(release);
+    else labels.push({start, names: [release]});
+  }
+  for (const {start, names} of labels) ctx.fillText(names[1] ? `${names.length} releases` : names[0], start, top - 5 * pixel);
+  ctx.restore();
+}
+
+// A bar can be narrower than a finger, so the cursor prefers a neighbour that has tasks.
+const nearest = (plot, index) => [0, -1, 1, -2, 2].map((offset) => index + offset).find((near) => plot.data[1][near]) ?? index;
+
+function listTasks(name, event) {
+  const plot = plots[name];
+  const index = nearest(plot, plot.posToIdx(event.clientX - plot.over.getBoundingClientRect().left));
+  const state = name === "failures" && data.failed[index] ? "&state=FAILURE" : "";
+  const since = data.time[index];
+  location.href = `${document.getElementById("charts").dataset.tasks}&since=${since}&until=${since + data.step}${state}`;
+}
+
+function create(name, {format, series}) {
+  const axis = {stroke: () => colour("text-muted"), grid: {stroke: "#8882", width: 1}, ticks: {show: false}};
+  const period = (middle) => `${day(middle)} ${clock(middle - data.step / 2)}–${clock(middle + data.step / 2)}`;
+  const plot = new uPlot({
+    width: 300,
+    height: HEIGHT,
+    padding: [20, 22, 0, 0],
+    cursor: {y: false, drag: {x: false}, dataIdx: (plot, _, index) => nearest(plot, index)},
+    scales: {
+      x: {time: false, range: timeRange},
+      y: {range: (_, min, max) => [0, format === count ? Math.max(max * 1.05, 4) : max * 1.05 || 1]},
+    },
+    axes: [
+      {...axis, size: 26, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => time % 86400 ? clock(time) : day(time))},
+      {...axis, size: 64, ...(format === seconds && {incrs: DURATIONS}), values: (_, values) => values.map(format)},
+    ],
+    series: [
+      {label: "Time", value: (_, middle) => middle ? period(middle) : "–"},
+      ...series.map(([, label, tone], index) => ({
+        label,
+        stroke: () => colour(tone),
+        value: (_, value) => value == null ? "–" : format(value),
+        points: {show: index > 0, size: 3, fill: () => colour(tone), filter: (plot) => [...data.time.keys()].filter((at) => index && plot.data[2][at])},
+        ...(index ? {} : {paths: uPlot.paths.bars({size: [0.8]}), width: 0, fill: () => colour(tone)}),
+      })),
+    ],
+    hooks: {drawAxes: [drawMarks]},
+  });
+  plot.over.addEventListener("click", (event) => listTasks(name, event));
+  return plot;
+}
+
+// An update of the page replaces the containers. The plots are kept, with their cursors and hidden series.
+function draw() {
+  const source = document.getElementById("charts");
+  if (!source) return;
+  data = JSON.parse(source.dataset.charts);
+  // Attach all before measuring any, or the page would be shorter for a moment and lose its scroll position.
+  for (const [name, chart] of Object.entries(CHARTS)) {
+    plots[name] ??= create(name, chart);
+    document.getElementById(`chart-${name}`).append(plots[name].root);
+  }
+  for (const [name, plot] of Object.entries(plots)) {
+    plot.setData([data.time.map((time) => time + data.step / 2), ...CHARTS[name].series.map(([field]) => data[field])]);
+    plot.setSize({width: plot.root.parentNode.clientWidth, height: HEIGHT});
+  }
+}
+draw();
+addEventListener("resize", draw);
+addEventListener("kit-update", draw);
+new MutationObserver(draw).observe(document.documentElement, {attributeFilter: ["data-bs-theme"]});
+addEventListener("change", (event) => event.target.closest("[data-submit-on-change]")?.submit());

@@ -1,0 +1,108 @@
+"""Keeps the history within its age and size, by deleting the oldest tasks."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.tasks import GONE, IN_BROKER, UNFINISHED
+
+if TYPE_CHECKING:
+    import sqlite3
+
+_TASKS_PER_STEP: Final = 500
+#: Bytes of the limit that are left for the write-ahead log, and for what is added between two calls.
+_HEADROOM: Final = 16 * 2**20
+#: A row of totals takes about 100 bytes, so a tenth of the limit is the most that many task names can use.
+_LIMIT_PER_TOTAL: Final = 1_000
+#: Bytes of the limit for each old, unfinished task that is spared: 100,000 by default. Each step reads them.
+_LIMIT_PER_SPARED: Final = 20_000
+#: Pages that a step merges in the word index, or returns to the file system.
+_PAGES_PER_STEP: Final = 300
+
+
+class Pruner:
+    """Deletes from ``database`` in short transactions. Limits are in bytes, and include SQLite's log."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._deletions_until_merge = 0
+
+    def by_size(self, limit: int) -> bool:
+        """Delete the oldest tasks until the rest fit, finished ones first. Return whether any had to go."""
+        pages = int(0.95 * limit - _HEADROOM) // self._value("PRAGMA page_size")
+        has_deleted = False
+        while self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count") > pages:
+            rows = self._oldest(f"state NOT IN {UNFINISHED}", _TASKS_PER_STEP + limit // _LIMIT_PER_SPARED)
+            if len(rows) < _TASKS_PER_STEP:
+                rows = self._oldest("1")
+            if not rows:
+                break
+            self._delete(rows)
+            has_deleted = True
+        while self._value("PRAGMA page_count") > 1.05 * pages and self._value("PRAGMA freelist_count"):
+            self._database.executescript(f"PRAGMA incremental_vacuum({_PAGES_PER_STEP})")
+        return has_deleted
+
+    def by_age(self, seconds: float, limit: int) -> None:
+        """Delete what is older than ``seconds``. A delayed task ages from its due time."""
+        oldest = time.time() - seconds
+        while rows := self._oldest(f"updated < {oldest} AND coalesce(due, 0) < {oldest}"):
+            self._delete(rows)
+        with self._database as database:
+            for step, kept in ((schema.MINUTE, schema.MINUTES_KEPT), (schema.HOUR, seconds)):
+                database.execute(
+                    "DELETE FROM totals WHERE step = ? AND time < ?", (step, time.time() - kept - step)
+                )
+            excess = self._value("SELECT count(*) FROM totals") - limit // _LIMIT_PER_TOTAL
+            if excess > 0:
+                oldest_total = self._value(f"SELECT time FROM totals ORDER BY time LIMIT 1 OFFSET {excess}")  # noqa: S608
+                database.execute("DELETE FROM totals WHERE time <= ?", (oldest_total,))
+                database.execute("UPDATE progress SET since = max(since, ?)", (oldest_total + schema.HOUR,))
+            database.execute("UPDATE progress SET since = max(since, ?)", (oldest,))
+            database.execute("DELETE FROM gaps WHERE until < ?", (oldest,))
+
+    def mark_gone(self, queues: list[str], before: float) -> None:
+        """Stop listing the tasks that were due ``before`` a Unix time as waiting in empty ``queues``."""
+        statement = f"""UPDATE tasks SET state = '{GONE}' WHERE number IN (
+            SELECT number FROM tasks INDEXED BY by_state WHERE state IN {IN_BROKER}
+            AND queue IN (SELECT value FROM json_each(:queues))
+            AND updated < :before AND coalesce(due, 0) < :before LIMIT {_TASKS_PER_STEP}
+        )"""  # noqa: S608 - constants
+        while queues:
+            with self._database as database:
+                if not database.execute(statement, {"queues": json.dumps(queues), "before": before}).rowcount:
+                    return
+
+    def _oldest(self, condition: str, among: int = 0) -> list[Any]:
+        """Return a step's oldest rows that meet ``condition``: of all tasks, or of the ``among`` oldest."""
+        source = "tasks"
+        order = "ORDER BY updated"
+        if among:  # a second ORDER BY would read all of them
+            source = f"(SELECT * FROM tasks {order} LIMIT {among})"  # noqa: S608
+            order = ""
+        query = f"SELECT * FROM {source} WHERE {condition} {order} LIMIT {_TASKS_PER_STEP}"  # noqa: S608
+        return self._database.execute(query).fetchall()
+
+    def _delete(self, rows: list[Any]) -> None:
+        tasks = {row[0]: schema.from_row(row) for row in sorted(rows)}
+        with self._database as database:
+            database.executemany("DELETE FROM tasks WHERE number = ?", [(number,) for number in tasks])
+            database.executemany(
+                schema.INDEX, [("delete", number, schema.words(task)) for number, task in tasks.items()]
+            )
+            newest = max(task.updated for task in tasks.values())
+            database.execute("UPDATE progress SET pruned = max(pruned, ?)", (newest,))
+            # A deletion makes the word index larger, until all its segments are merged. A negative number
+            # starts that merge, and a positive one continues it.
+            pages = _PAGES_PER_STEP
+            self._deletions_until_merge -= len(rows)
+            if self._deletions_until_merge < 0:
+                self._deletions_until_merge = self._value("SELECT count(*) FROM tasks") // 4
+                pages = -pages
+            database.execute("INSERT INTO words (words, rank) VALUES ('merge', ?)", (pages,))
+
+    def _value(self, query: str) -> Any:
+        return self._database.execute(query).fetchall()[0][0]

@@ -1,0 +1,221 @@
+"""Moves events from RabbitMQ into the history. A message is acknowledged after its events are committed."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import shutil
+import sqlite3
+import threading
+import time
+import zlib
+from array import array
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, Inbox
+from clusterkit.runtime.monitor.history.pruning import Pruner
+from clusterkit.runtime.monitor.history.queries import MAX_LAG
+from clusterkit.runtime.monitor.history.writer import Event, Writer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+    from pathlib import Path
+
+    import kombu
+
+logger = logging.getLogger(__name__)
+
+_MIB: Final = 2**20
+#: Seconds between polls. The more events of a task share a transaction, the less CPU time they cost.
+_INTERVAL: Final = 1.0
+#: Seconds to wait for the broker's answer, and after an error.
+_TIMEOUT: Final = 30.0
+_RETRY_DELAY: Final = 3.0
+#: Seconds between the writes of `progress.until`.
+_PROGRESS_INTERVAL: Final = 3
+#: Seconds of lag that are a problem. A burst of tasks causes less.
+_FAR_BEHIND: Final = 300
+#: Bytes of messages after which a transaction ends.
+_TRANSACTION: Final = _MIB
+#: The lowest `history_max_mib`, in bytes. The history may use this much even on a nearly full disk.
+_SMALLEST: Final = 32 * _MIB
+
+
+class Recorder(threading.Thread):
+    """Records the events of ``broker`` in the file ``path``, and starts again after any error.
+
+    ``days``, ``max_mib`` and ``arguments`` are the inventory's keys `history_*`. The file shrinks to leave
+    up to ``reserve_mib`` of its disk free, because a broker on a full disk blocks publishers.
+    """
+
+    def __init__(  # noqa: PLR0913
+        self,
+        broker: kombu.Connection,
+        path: Path,
+        *,
+        days: int,
+        max_mib: int,
+        reserve_mib: int,
+        arguments: bool,
+        silent_queues: Collection[str] = (),
+    ) -> None:
+        super().__init__(name="recorder", daemon=True)
+        self.stopping = threading.Event()
+        #: Returns the task queues that have no ready message. A purge sends no event.
+        self.empty_queues: Callable[[], list[str]] = list
+        self._broker = broker
+        self._path = path.absolute()
+        self._seconds = days * 24 * schema.HOUR
+        self._max_bytes = max_mib * _MIB
+        self._reserve = reserve_mib * _MIB
+        self._arguments = arguments
+        self._silent_queues = silent_queues
+        self._error = ""
+        self._is_short_of_disk = False
+        self._until = time.time()
+
+    def problem(self) -> str:
+        """Return what is wrong, or ""."""
+        lag = time.time() - self._until
+        if self._error:
+            return f"the task history is not being recorded: {self._error}"
+        if lag > _FAR_BEHIND:
+            return f"the task history is {lag / 60:.0f} minutes behind"
+        if self._is_short_of_disk:
+            return f"the task history drops tasks early, because the disk of {self._path} is nearly full"
+        return ""
+
+    def run(self) -> None:
+        """Record until `stopping` is set."""
+        logged = ""
+        while not self.stopping.is_set():
+            try:
+                with contextlib.ExitStack() as stack:
+                    self._record(self._open(stack), self._connect(stack))
+            except Exception as error:  # noqa: BLE001 - the queue keeps the events until the next attempt
+                reason = f"{type(error).__name__}: {error}"
+                if isinstance(error, sqlite3.Error):
+                    schema.report_damage(self._path, error)
+                    self._error = reason = f"cannot write {self._path} ({error}); check the free disk space"
+                elif time.time() - self._until > MAX_LAG:  # not while a broker restarts
+                    self._error = reason
+                if reason != logged or not self._error:
+                    logger.warning("cannot record the task history; retrying: %s", reason)
+                logged = reason
+                self.stopping.wait(_RETRY_DELAY)
+
+    def _is_lost(self) -> bool:
+        return self._path.with_suffix(schema.DAMAGED).exists() or not self._path.exists()
+
+    def _open(self, stack: contextlib.ExitStack) -> Writer:
+        if self._is_lost():
+            for suffix in ("-wal", "-shm", ""):
+                self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
+        writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
+        stack.callback(writer.database.close)
+        mark = self._path.with_suffix(schema.DAMAGED)
+        if mark.exists():
+            logger.warning("replaced the damaged task history %s with an empty one", self._path)
+            with writer.database:
+                writer.add_gap(time.time() - self._seconds, time.time(), "the history's file was damaged")
+            mark.unlink()
+        return writer
+
+    def _connect(self, stack: contextlib.ExitStack) -> Inbox:
+        broker: Any = self._broker.clone()
+        stack.callback(broker.collect)  # `close` would wait for a broker that may be gone
+        broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
+        broker.connection.sock.settimeout(_TIMEOUT)
+        return Inbox(broker.connection, self._path.with_suffix(".queue"))
+
+    def _record(self, writer: Writer, inbox: Inbox) -> None:
+        session = _Session(writer, inbox)
+        pruner = Pruner(writer.database)
+        next_chores = 0.0
+        while not self.stopping.is_set() and not self._is_lost():
+            has_more = inbox.poll()
+            limit = self._limit()
+            while inbox.messages:
+                session.store()
+                self._is_short_of_disk |= pruner.by_size(limit)
+                self._is_short_of_disk &= limit < self._max_bytes
+            self._until = session.advance() or self._until
+            self._error = ""
+            if time.monotonic() > next_chores:
+                next_chores = time.monotonic() + schema.MINUTE
+                pruner.by_age(self._seconds, self._max_bytes)
+                if not has_more:
+                    pruner.mark_gone(self.empty_queues(), self._until - MAX_LAG)
+                inbox.repair()
+            self.stopping.wait(_INTERVAL / 100 if has_more else _INTERVAL)
+
+    def _limit(self) -> int:
+        """Return the bytes that the history may use now."""
+        disk = shutil.disk_usage(self._path)
+        reserve = min(max(disk.total // 32, 1024 * _MIB), self._reserve)  # twice a broker's default limit
+        return min(max(self._path.stat().st_size + disk.free - reserve, _SMALLEST), self._max_bytes)
+
+
+class _Session:
+    """Records each message of one connection once, and notes where messages may be missing.
+
+    The checksums of the latest messages are committed with their events, to recognize a redelivery. The last
+    message always stays unacknowledged, so the next connection starts with a known message unless the broker
+    has dropped some.
+    """
+
+    def __init__(self, writer: Writer, inbox: Inbox) -> None:
+        self._writer = writer
+        self._inbox = inbox
+        self._until, digests = writer.database.execute("SELECT until, digests FROM progress").fetchall()[0]
+        self._digests = array("I", digests or b"")
+        self._outage = (self._until, time.time())
+
+    def store(self) -> None:
+        """Record the next messages in one transaction."""
+        events: list[Event] = []
+        announced: list[Event] = []
+        size = 0
+        with self._writer.database as database:
+            database.execute("BEGIN IMMEDIATE")  # otherwise each lookup of an id would lock the file
+            while self._inbox.messages and size < _TRANSACTION:
+                message = self._inbox.messages.popleft()
+                body = message.body or b""
+                size += len(body)
+                digest = zlib.crc32(body)
+                if message.delivery_info["redelivered"] and digest in self._digests:
+                    continue
+                if message.delivery_tag == 1 and self._digests:
+                    self._writer.add_gap(
+                        *self._outage, "the broker restarted, or the recorder was down for too long"
+                    )
+                self._digests.append(digest)
+                (events if message.delivery_info["exchange"] == EVENTS else announced).extend(_decode(body))
+            del self._digests[:-PREFETCH]
+            self._writer.record(events, announced)
+            database.execute("UPDATE progress SET digests = ?", (self._digests.tobytes(),))
+        if message.delivery_tag > 1:
+            self._inbox.channel.basic_ack(message.delivery_tag - 1, multiple=True)
+
+    def advance(self) -> float:
+        """Record and return the time until which all messages are stored, or 0 if it is unchanged."""
+        until, was_full = self._inbox.progress()
+        if was_full or until > self._until + _PROGRESS_INTERVAL:
+            with self._writer.database as database:
+                if was_full:
+                    self._writer.add_gap(self._until, until, "the recorder's queue was full")
+                database.execute("UPDATE progress SET until = ?", (until,))
+            self._until = until
+        return until
+
+
+def _decode(body: bytes) -> list[Event]:
+    try:
+        content = json.loads(body)
+    except (ValueError, RecursionError):
+        return []
+    return [
+        event for event in (content if isinstance(content, list) else [content]) if isinstance(event, dict)
+    ]

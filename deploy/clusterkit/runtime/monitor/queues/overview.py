@@ -1,0 +1,115 @@
+"""The state of the task queues, for `clusterkit queue list` and the Queues page. No worker is asked."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues.statistics import Queue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    import redis
+
+#: A queue's numbers, and their headings.
+NUMBERS: Final = {
+    "ready": "ready", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
+    "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
+}  # fmt: skip
+_COLUMNS: Final = (
+    "name,consumers,messages,messages_ready,messages_delayed,messages_unacknowledged,message_bytes,"
+    "messages_details.avg_rate,message_stats.ack_details.avg_rate,effective_policy_definition"
+)
+
+
+def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vhost: str) -> dict[str, Any]:
+    """Return ``queues`` (docs/reference/pages.md), their ``problems`` and the number of ``delayed`` tasks.
+
+    ``get`` requests a path of RabbitMQ's HTTP API. Its errors, and those of ``store``, propagate. Delayed
+    tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue.
+    """
+    minute = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5"
+    items = {
+        item["name"]: {key: value for key, value in item.items() if value != []}  # RabbitMQ's empty object
+        for item in get(f"queues/{quote(vhost, safe='')}?{minute}&columns={_COLUMNS}")
+    }
+    queues = {name: Queue.from_api(item) for name, item in items.items()}
+    reports, paused = [*counters.read(store).values()], pauses.read(store, names)
+    consumed = {*paused, *(name for report in reports if not report.final for name in report.queues)}
+    found = [
+        *health.of_queues(queues, names, _served(store, names), consumed),
+        *health.of_stalls(queues, reports, paused),
+    ]
+    problems = [(name, f"queue {name} is not declared") for name in names if name not in queues]
+    problems += [(problem.name, problem.what) for problem in found if not problem.is_remark]
+    short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
+    return {
+        "queues": [
+            {"name": name, "paused": asdict(paused[name]) if name in paused else None}
+            | {"problem": short.get(name, "")}
+            | _numbers(items.get(name, {"name": name}), reports, paused)
+            for name in names
+        ],
+        "problems": [what for _, what in problems],
+        "delayed": sum(
+            item.get("messages", 0) for name, item in items.items() if name.startswith(DELAY_PREFIX)
+        ),
+    }
+
+
+def _served(store: redis.Redis, names: Sequence[str]) -> set[str]:
+    """Return the queues that must have a consumer: all but those whose nodes may all scale to zero."""
+    expected = counters.expected(store)
+    nodes = [
+        *expected.get("external", {}).values(),
+        *((node, False) for node in expected.get("nodes", {}).values()),
+    ]
+    return {name for name in names if {optional for queues, optional in nodes if name in queues} != {True}}
+
+
+def _numbers(item: dict[str, Any], reports: list[counters.Report], paused: Collection[str]) -> dict[str, Any]:
+    queue = Queue.from_api(item)
+    if not queue.counted:
+        return dict.fromkeys(NUMBERS)
+    name, ready = queue.name, queue.ready
+    out = max(item.get("message_stats", {}).get("ack_details", {}).get("avg_rate", 0), 0)
+    growth = item.get("messages_details", {}).get("avg_rate", 0)
+    is_served = queue.consumers and name not in paused
+    # The fast path does not track its tasks one by one, but a node with one queue runs nothing else.
+    running = sum(
+        report.busy if report.queues == (name,) else report.running.get(name, 0) for report in reports
+    )
+    return {
+        "ready": ready,
+        "running": min(running, queue.unacknowledged),  # a report is older than the broker's count
+        "unacknowledged": queue.unacknowledged,
+        "deferred": sum(report.deferred.get(name, 0) for report in reports),
+        "consumers": queue.consumers,
+        "in_rate": max(out + growth, 0),  # RabbitMQ's publish rate omits delayed tasks
+        "out_rate": out,
+        "wait": wait(ready, out) if is_served else None,
+        "empty_in": (ready / -growth if is_served and growth < 0 else None) if ready else 0,
+    }
+
+
+def wait(ready: int, out_rate: float) -> float | None:
+    """Return the seconds until the last of a queue's ``ready`` tasks starts, or None if no task leaves it.
+
+    ``out_rate`` is the number of tasks per second that leave this queue (Little's law).
+    """
+    return ready / (out_rate or 1) if out_rate or not ready else None
+
+
+def shown(key: str, value: float | None) -> str:
+    """Format the ``value`` of one of a queue's `NUMBERS`."""
+    if value is None:
+        return "unknown"
+    if key in {"wait", "empty_in"}:
+        return duration(round(value))
+    return f"{value:,.1f}" if key.endswith("_rate") else f"{value:,}"

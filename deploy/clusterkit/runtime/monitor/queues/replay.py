@@ -1,0 +1,238 @@
+"""Republish a dead letter or a failed task, and clear its old failure from the result store."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import redis.exceptions
+
+from clusterkit.runtime.contract import parameters, publish_ids, store_keys
+from clusterkit.runtime.contract.headers import (
+    DEATHS,
+    DEFERRED,
+    DELIVERIES,
+    FAILURE,
+    ORIGIN,
+    PRIORITY,
+    SENT,
+    SINCE,
+    UNREADABLE,
+    Headers,
+    extended,
+)
+from clusterkit.runtime.contract.x_death import identity
+from clusterkit.runtime.core.store import history, rejections, settled
+from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor.queues.dead_message import readable
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
+    from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
+    from clusterkit.runtime.monitor.queues.messages import Message, Publisher, Reader
+
+#: The number of rejection records to fetch per request.
+_BATCH: Final = 200
+_STORE_TIMEOUT: Final = 2.0  # seconds
+#: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
+_NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
+
+#: Follows the number of `Replayed.chords` and its noun.
+CHORDS_STAY_FAILED: Final = (
+    "had a retried member. A chord that has already failed stays failed, and its callback does not"
+    " run: send it again."
+)
+
+Report = Callable[[str], None]
+
+
+def announce(file: ClusterFile, queue: str) -> None:
+    """Make Flower stop reading ``queue``, and treat its list as outdated (docs/decisions/0036).
+
+    If the result store is unreachable, the caller waits for Flower as for any other reader.
+    """
+    with (
+        contextlib.suppress(redis.exceptions.RedisError),
+        store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store,
+    ):
+        store.set(store_keys.READERS + queue, uuid.uuid4().hex)
+
+
+def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
+    """Yield each dead letter in ``letters``, adding the worker's reason for rejecting it if one is stored.
+
+    If the result store is unreachable, call ``warn`` once and continue without the reasons.
+    """
+    available = True
+    with store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store:
+        while batch := list(islice(letters, _BATCH)):
+            records: dict[str, rejections.Rejection] = {}
+            if available and not all(dead.failure for dead in batch):
+                try:
+                    records = rejections.read(store, (dead.fingerprint for dead in batch))
+                except redis.exceptions.RedisError as error:
+                    available = False
+                    warn(f"cannot show rejection details because the result store is not responding: {error}")
+            yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
+
+
+@dataclass(frozen=True)
+class Destination:
+    """Decides whether a dead-lettered message may be republished, and to which queue.
+
+    Messages go to the queue ``to``, or to their original queue if ``to`` is empty. Unless ``force`` is set, a
+    message is skipped if it has expired or names no task of the deployed app.
+    """
+
+    tasks: Collection[str]
+    """The task names in the deployed release; empty if they are unknown."""
+    queues: Collection[str]
+    """The queues in the inventory."""
+    to: str = ""
+    force: bool = False
+
+    def queue(self, dead: DeadLetter) -> str:
+        """Return the queue to replay ``dead`` to."""
+        return self.to or dead.queue
+
+    def skip_reason(self, dead: DeadLetter) -> str:
+        """Return the reason to skip ``dead``, or an empty string if it can be replayed."""
+        if problem := _damage(dead):
+            return f"the message cannot be published again, so drop it: {problem}"
+        return self._wrong_queue(dead) or ("" if self.force else self._unrunnable(dead))
+
+    def _wrong_queue(self, dead: DeadLetter) -> str:
+        if not self.queue(dead):
+            return "the original queue is unknown; pass --to QUEUE"
+        # The sender can forge the original queue, whereas --to comes from the operator.
+        if not self.to and dead.queue not in self.queues:
+            return f"queue {readable(dead.queue)} is not in the inventory; pass --to QUEUE"
+        return ""
+
+    def _unrunnable(self, dead: DeadLetter) -> str:
+        if not dead.task:
+            return "the message has no task name, so a worker would reject it again"
+        if self.tasks and dead.task not in self.tasks and not dead.task.startswith("celery."):
+            return f"the deployed release has no task {dead.task!r}"
+        return "the task has expired, so a worker would discard it" if dead.has_expired else ""
+
+
+@dataclass
+class Replayed:
+    """The result of a replay: messages replayed per queue, and messages skipped (``left``) per reason."""
+
+    queues: Counter[str] = field(default_factory=Counter)
+    left: Counter[str] = field(default_factory=Counter)
+    succeeded: int = 0
+    """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
+    chords: set[str] = field(default_factory=set)
+    """The `DeadLetter.chord` of the replayed tasks. A replay cannot repair a chord that has failed."""
+
+    @property
+    def number(self) -> int:
+        """The total number of replayed messages."""
+        return self.queues.total()
+
+
+class Results:
+    """Clears the failure results of replayed tasks, so that callers can wait for the new results.
+
+    If the result store is unreachable, the replay continues, and the old result stays until the task reruns.
+    """
+
+    def __init__(self, file: ClusterFile, report: Report) -> None:
+        self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
+        self._report = report
+        self._available = True
+        self._sent: set[tuple[str, str]] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._store.close()
+
+    def replay(
+        self, dead: DeadLetter, destination: Destination, publisher: Publisher, reader: Reader, done: Replayed
+    ) -> bool:
+        """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
+        if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
+            dead.message.headers.pop(parameters.HEADER, None)
+        if reason := destination.skip_reason(dead):
+            done.left[reason] += 1
+        elif self.resend(dead, destination.queue(dead), publisher, reader):
+            done.queues[destination.queue(dead)] += 1
+            done.chords.update(filter(None, [dead.chord]))
+        else:
+            done.succeeded += 1
+        return not reason
+
+    def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
+        """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
+
+        Return False if the task failed but has since succeeded. The message is then removed, not republished.
+
+        A duplicate of a failed task that this object has already republished is also just removed, but the
+        return value is True. Duplicates arise when the broker delivers a task twice and both runs fail.
+        """
+        headers = dead.message.headers
+        call = dead.id, str(headers.get(SENT))
+        if dead.failure and SENT in headers and call in self._sent:
+            reader.remove(dead.message)
+            return True
+        deaths = [settled.Death(dead.id, identity(dead.id, headers), dead.times)] if dead.id else []
+        deaths += [settled.Death(follower, follower, 0) for follower in dead.followers if dead.id]
+        before = [self._call(partial(settled.result, self._store, death.task_id)) for death in deaths]
+        if dead.failure and before and settled.has_succeeded(headers, before[0]):
+            reader.remove(dead.message)
+            return False
+        publisher.move(for_replay(dead), queue, partial(reader.remove, dead.message))
+        self._sent.add(call)
+        for death, result in zip(deaths, before, strict=True):
+            self._call(partial(settled.replayed, self._store, death, result))
+        if dead.id and SENT in headers:
+            self._call(partial(history.mark_resent, self._store, *call))
+        return True
+
+    def _call(self, request: Callable[[], Any]) -> Any:
+        if not self._available:
+            return None
+        try:
+            return request()
+        except redis.exceptions.RedisError as error:
+            self._available = False
+            self._report(
+                f"the result store is not responding, so old failures stay until tasks finish: {error}"
+            )
+            return None
+
+
+def _damage(dead: DeadLetter) -> str:
+    if UNREADABLE in dead.message.headers:
+        return "its headers could not be read"
+    return for_replay(dead).encoding_error()
+
+
+def for_replay(dead: DeadLetter) -> Message:
+    """Return the message that runs ``dead`` again."""
+    message = dead.message.without_deaths()
+    kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
+    headers: Headers = {} if dead.failure else {DEATHS: dead.times}
+    with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
+        headers[ORIGIN] = publish_ids.origin(kept)
+    if dead.has_expired:
+        headers["expires"] = None
+    if SENT in message.headers:
+        headers[SENT] = time.time()
+    priority = kept.pop(PRIORITY, None)
+    properties = {"priority": priority} if isinstance(priority, int) else {}
+    return replace(message, properties=message.properties | properties, headers=extended(kept, headers))

@@ -1,0 +1,102 @@
+"""Rules about time and memory limits."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.release.checks.findings import Fix, rule
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.release.checks.findings import Cluster
+
+
+def _limits(manifest: Manifest) -> Iterator[tuple[str, float, float]]:
+    """Yield each task with its own soft and hard time limit in seconds. 0 means that its node's applies."""
+    for task, options in manifest.get("options", {}).items():
+        soft, hard = (options.get(name) for name in ("soft_time_limit", "time_limit"))
+        yield task, soft if isinstance(soft, int | float) else 0, hard if isinstance(hard, int | float) else 0
+
+
+def _raises(manifest: Manifest, soft: float, hard: float) -> bool:
+    """Return whether `Task.apply_async` is known to refuse these limits. Celery 5.4 does not compare them."""
+    return 0 < hard < soft and not manifest.get("degraded")
+
+
+@rule(
+    "error",
+    "delay() and apply_async() of these tasks raise ValueError, because the soft limit exceeds the hard one",
+    fix="give each task a soft_time_limit below its time_limit, in its decorator or in task_annotations",
+    acceptable=True,
+)
+def soft_limit_above_hard(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Celery 5.7 copies `task_soft_time_limit` and `task_time_limit` to each task that lacks its own value.
+
+    An app that worked with Celery 5.6 can therefore fail with 5.7, on any broker.
+    """
+    given = manifest.get("settings", {})
+    for task, soft, hard in _limits(manifest):
+        if _raises(manifest, soft, hard):
+            soft_name = (
+                "task_soft_time_limit" if given.get("task_soft_time_limit") == soft else "soft_time_limit"
+            )
+            hard_name = "task_time_limit" if given.get("task_time_limit") == hard else "time_limit"
+            yield f"{task}: {soft_name} is {soft:g}, {hard_name} is {hard:g}"
+
+
+@rule(
+    "warning",
+    "these tasks are killed before they reach their soft time limit",
+    fix="raise the time_limit of the task or node, or lower the soft_time_limit",
+)
+def soft_limit_unreached(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A task without a limit of its own gets that of its worker node, which is one hour by default."""
+    for node in cluster.worker_nodes:
+        if (node.soft_time_limit or 0) >= node.time_limit:
+            yield f"{node.name}: soft_time_limit is {node.soft_time_limit}, time_limit is {node.time_limit}"
+    for task, soft, hard in _limits(manifest):
+        if (soft or hard) and not _raises(manifest, soft, hard):
+            for node in review.nodes_of(cluster, manifest, task):
+                if (warns := soft or node.soft_time_limit or 0) >= (kills := hard or node.time_limit):
+                    yield f"{task} on node {node.name}: soft_time_limit is {warns:g}, time_limit is {kills:g}"
+
+
+@rule(
+    "warning",
+    "these tasks may run longer than their node's timeouts allow, and then start again",
+    fix="set the node's `time_limit` to the longest limit of its tasks",
+)
+def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """RabbitMQ's consumer timeout and the default `stop_timeout` follow from the node's `time_limit`.
+
+    The broker redelivers a task that outlasts the first, and a release interrupts one that outlasts the
+    second. See [Long tasks](../howto/long-tasks.md).
+    """
+    needed: dict[str, int] = {}
+    for task, _, hard in _limits(manifest):
+        for node in review.nodes_of(cluster, manifest, task):
+            covered = cluster.longest_task_of(node)
+            if hard > covered:
+                needed[node.name] = max(needed.get(node.name, 0), math.ceil(hard))
+                yield f"{task}: time_limit is {hard:g}, but {covered} on node {node.name}"
+    keys = " and ".join(f"{{name: {name}, time_limit: {limit}}}" for name, limit in needed.items())
+    yield Fix(f"in `worker_nodes`, set {keys}")
+
+
+@rule(
+    "error",
+    "each pool process would be replaced after every task",
+    fix="raise the node's `max_memory_per_child`",
+    acceptable=True,
+)
+def memory_limit_too_low(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """The imported app alone exceeds the inventory's `max_memory_per_child`, so every task needs a fork."""
+    needed, own = manifest.get("memory", 0), manifest.get("defaults", {}).get("max_memory_per_child")
+    for node in cluster.worker_nodes:
+        if (limit := node.max_memory_per_child) and limit != own and review.kibibytes(limit) <= needed:
+            yield f"node {node.name}: the limit is {limit}, but the app takes {needed // 1024 + 1}M"
+    yield Fix(f"set the node's `max_memory_per_child` to {needed // 512 + 1}M or more")

@@ -1,0 +1,134 @@
+"""Rules about the schedule and the scheduler."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterkit.runtime.release.checks.findings import Fix, rule
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.release.checks.findings import Cluster
+
+
+@rule(
+    "warning",
+    "the app's scheduler class does not load beat_schedule, so these entries would never be sent",
+    fix="add `cluster` to the inventory's `beat_scheduler`",
+)
+def ignored_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """The class replaces `setup_schedule`, and its code does not mention `beat_schedule`.
+
+    Such an app usually runs `celery beat` twice. A list in `beat_scheduler` [does the
+    same](../howto/app-settings.md#beat-scheduler).
+    """
+    schedulers = manifest.get("schedulers", [])
+    if schedulers and all(scheduler["ignores_entries"] for scheduler in schedulers):
+        yield from schedulers[0]["entries"]
+        yield Fix(
+            f"set `beat_scheduler: [cluster, {', '.join(scheduler['name'] for scheduler in schedulers)}]`"
+            " in the inventory"
+        )
+
+
+@rule(
+    "error",
+    "several schedulers load beat_schedule, so each would send these entries",
+    fix="keep only one of the classes that load it in the inventory's `beat_scheduler`",
+    acceptable=True,
+)
+def duplicated_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The schedulers in `beat_scheduler` do not know of each other's runs.
+
+    Accept this finding if each class takes only its own share of the entries.
+    """
+    loading = [scheduler for scheduler in manifest.get("schedulers", []) if not scheduler["ignores_entries"]]
+    yield from loading[1]["entries"] if loading[1:] else ()
+
+
+@rule(
+    "info",
+    "only the app's scheduler class can tell whether it loads these entries",
+    fix="after the deployment, check that clusterkit schedule list has them",
+)
+def unchecked_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The scheduler's library would reject these entries, but the app's class converts entries first.
+
+    The scheduler's log and `clusterkit schedule list` name each entry that it has not loaded.
+    """
+    yield from (line for scheduler in manifest.get("schedulers", []) for line in scheduler["unchecked"])
+
+
+def _may_save(cluster: Cluster) -> bool:
+    return any(
+        [cluster.schedule_from_tasks, *(producer.schedule for producer in getattr(cluster, "producers", ()))]
+    )
+
+
+def _use_of_redbeat(manifest: Manifest) -> str:
+    """Return the sign that the app uses RedBeat, or "". An import by a library, such as Sentry, is none."""
+    if imports := manifest.get("source", {}).get("calls", {}).get("redbeat"):
+        return imports[0]
+    own = manifest.get("own_settings", {}).items()
+    is_set = any(name.startswith("redbeat_") or "redbeat" in value for name, value in own)
+    return "the app's settings name RedBeat" if is_set else ""
+
+
+@rule(
+    "warning",
+    "RedBeatSchedulerEntry.save() would be refused in tasks and in producers",
+    fix="set `schedule_from_tasks: true`, or `schedule: true` for a producer, if the app saves entries",
+)
+def redbeat_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The caller needs a permission to [add entries](../howto/schedule.md#add-entries-at-run-time).
+
+    An entry's key starts with `clusterkit:redbeat:`, and entries in the app's old Redis are not copied.
+    """
+    if not _may_save(cluster) and (use := _use_of_redbeat(manifest)):
+        yield use
+
+
+@rule(
+    "warning",
+    "an entry that the app saves with RedBeat would never be sent",
+    fix="set `beat_scheduler: redbeat:RedBeatScheduler` in the inventory",
+)
+def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Only RedBeat reads those entries.
+
+    If django-celery-beat is installed, `beat_scheduler: cluster` runs that scheduler instead.
+    """
+    schedulers = manifest.get("schedulers", [])
+    if (_may_save(cluster) or _use_of_redbeat(manifest)) and not any(
+        scheduler["is_redbeat"] for scheduler in schedulers
+    ):
+        yield from (f"the scheduler {scheduler['name']} is not RedBeat" for scheduler in schedulers)
+
+
+@rule(
+    "warning",
+    "RedBeat entries that are saved during the import go to the old Redis, and are never sent",
+    fix="put the entries in beat_schedule, or save them in a hook",
+)
+def redbeat_at_import(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The app is connected to the cluster after its module is imported.
+
+    Until then, RedBeat uses the app's own `redbeat_redis_url` or broker.
+    """
+    if manifest.get("early_redbeat"):
+        yield "the app connects to RedBeat's Redis while it is imported"
+
+
+@rule(
+    "warning",
+    "an entry that the app adds to the running scheduler would never be sent",
+    fix="put the entry in beat_schedule, or call app.add_periodic_task() in an on_after_finalize receiver",
+)
+def added_entries(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """`scheduler.add()`, as in a receiver of `beat_init`, changes only the schedule in the process's memory.
+
+    The cluster's scheduler loads its schedule from storage, so that a standby can take over.
+    """
+    yield from manifest.get("source", {}).get("calls", {}).get("entry", ())

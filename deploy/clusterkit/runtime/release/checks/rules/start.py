@@ -1,0 +1,51 @@
+"""The rule about the roles that `clusterkit check` has started."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.release.checks.findings import Fix, rule
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.release.checks.findings import Cluster
+
+_OTHERWISE: Final = "correct the app, or give it what it lacks in `environment`, `secrets` or `app_setup`"
+_NO_TABLE: Final = r"no such (table|column)|(relation|column) \S+ does not exist|Table \S+ doesn't exist"
+#: A library's error message -> its fix. The first match applies.
+_FIXES: Final = {
+    r"NoPermissionError|StoreRefusedError|[Nn]o permissions to": "set `result_backend: app`, because the"
+    " cluster's result store refuses the app's own keys",
+    r"PRECONDITION_FAILED": "list the queue in `queues`, and do not declare it in the app",
+    r"ACCESS_REFUSED": "list the name in `queues` (for tasks), `app_queues` or `app_exchanges`",
+    r"'Channel' object has no attribute": "see `redis-broker-access`: the app takes its broker for Redis",
+    r"SystemCheckError": 'correct what Django reports, or set `environment: {CELERY_SKIP_CHECKS: "1"}`',
+    r"C_FORCE_ROOT": 'run as another user than root, or set `environment: {C_FORCE_ROOT: "1"}`',
+    r"ModuleNotFoundError|SerializerNotInstalled": "add the package to `app_source`",
+    _NO_TABLE: "migrate the database, or set `hooks: {before_release: [python -m django migrate --noinput]}`",
+}
+
+
+@rule("error", "the app does not start", fix=_OTHERWISE, acceptable=True)
+def start_failure(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """A worker node, the scheduler or a producer [failed on throwaway servers](../howto/check.md).
+
+    Only `clusterkit check` reports this. If the app needs something that only its hosts have, use `--static`.
+    """
+    failures = manifest.get("start_failures", {})
+    roles: dict[str, list[str]] = {}
+    for role, output in failures.items():
+        roles.setdefault(output.splitlines()[-1], []).append(role)
+    fixes = []
+    for names in roles.values():
+        output = failures[names[0]]
+        yield f"{', '.join(names)}: {output}".replace("\n", "\n    ")
+        pattern = next((pattern for pattern in _FIXES if re.search(pattern, output)), "")
+        if pattern == _NO_TABLE and cluster.hooks.before_release:
+            fixes.append("migrate the database first: only a deployment runs `hooks`")
+        else:
+            fixes.append(_FIXES.get(pattern, _OTHERWISE))
+    yield Fix("; ".join(dict.fromkeys(fixes)))

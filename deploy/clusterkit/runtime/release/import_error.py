@@ -1,0 +1,67 @@
+"""Summarizes why an app cannot be imported, so that a deployment can show the cause above the traceback."""
+
+from __future__ import annotations
+
+import re
+import traceback
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.release.checks import removed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+#: Marks the summary's lines among the app's own output.
+_MARK: Final = "clusterkit-import-error: "
+_LIBRARY: Final = re.compile(r"^<|/(celery|clusterkit/runtime|kombu|redis)/")
+_LINE: Final = re.compile(rf"\n[ \t]*{_MARK}(.*)")
+
+
+def summary(error: BaseException) -> str:
+    """Return a marked line for ``error`` and each of its causes (`raise ... from`), the last cause first.
+
+    Exceptions that were merely being handled are omitted: most are expected, such as a failed lookup.
+    """
+    lines: list[str] = []
+    link: traceback.TracebackException | None = traceback.TracebackException.from_exception(error)
+    while link:
+        # A SyntaxError starts with indented lines that show its place.
+        parts = list(link.format_exception_only())
+        text = next(part for part in parts if not part.startswith(" ")).splitlines()[0]
+        places = [
+            f"{frame.filename}:{frame.lineno}" for frame in link.stack if not frame.filename.startswith("<")
+        ]
+        if getattr(link, "filename", None):
+            places.append(f"{link.filename}:{link.lineno}")
+        lines.insert(
+            0, text + "".join(f" ({place.rpartition('site-packages/')[2]})" for place in places[-1:])
+        )
+        link = link.__cause__
+    return _MARK + f"\n{_MARK}".join(
+        [lines[0], *(f"which caused {line}" for line in lines[1:]), *_advice(error)]
+    )
+
+
+def _advice(error: BaseException) -> Iterator[str]:
+    if "'Channel' object has no attribute 'client'" in str(error):
+        yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
+    for module, next_step in removed.MODULES.items():
+        if re.search(f"'{module}' from '{removed.PACKAGE}'|'{removed.PACKAGE}.{module}'", str(error)):
+            yield f"{removed.PACKAGE}.{module} has been removed: {next_step}."
+    if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
+        yield 'A Django system check ran it. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
+
+
+def place_of(error: BaseException) -> str:
+    """Return the app's last line in the traceback of ``error``, as `file:line`, or else the error itself."""
+    places = [
+        f"{frame.filename.rpartition('site-packages/')[2]}:{frame.lineno}"
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not _LIBRARY.search(frame.filename)
+    ]
+    return places[-1] if places else repr(error)
+
+
+def cause_first(output: str) -> str:
+    """Return the ``output`` of a failed import check, with the lines of `summary` moved to its start."""
+    return "\n".join([*_LINE.findall(output), _LINE.sub("", output)])

@@ -1,0 +1,1 @@
+"""What runs in `celery beat`. Read `scheduler` first: it selects the scheduler of an app."""

@@ -1,0 +1,301 @@
+"""The scheduler's side of `monitor.timetable`: describes the schedule, and sends entries on request."""
+
+from __future__ import annotations
+
+import calendar
+import contextlib
+import functools
+import itertools
+import json
+import os
+import socket
+import time
+from collections import defaultdict, deque
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from celery import states
+from celery.schedules import crontab, schedule
+from celery.utils.log import get_logger
+from celery.utils.time import maybe_make_aware
+from redbeat import RedBeatScheduler
+from redis.exceptions import RedisError
+
+from clusterkit.runtime.compat.scheduler import beat
+from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
+from clusterkit.runtime.contract.schedule_keys import ANSWER, CRASH, DUE, PREFIX, REPORT, REQUESTS
+from clusterkit.runtime.core.store import history
+from clusterkit.runtime.core.store.connection import store_client
+
+_log = get_logger("celery.beat")
+
+_MAX_ENTRIES: Final = 1_000
+#: The pause after a report is 50 times the time that it took, but within these limits in seconds.
+_PAUSE_FACTOR, _MIN_PAUSE, _MAX_PAUSE = 50, 4.0, 60.0
+#: The packages whose schedule classes mean what their attributes say.
+_KNOWN: Final = ("celery.", "django_celery_beat.", "redbeat.")
+_NO_RUN: Final = {"last_run": "", "last_id": "", "outcome": ""}
+_FAILED: Final = frozenset({states.FAILURE, history.DEAD, "not sent"})
+#: The number of an entry's runs in which to count failures.
+_RECENT: Final = 10
+#: A quick success without a result leaves no record. After this time, a run without one is taken as such.
+_UNRECORDED: Final = timedelta(seconds=60)
+#: Seconds for which a crash is reported: enough for the next scheduler to import a large app.
+_CRASH_EXPIRY: Final = 300
+_UNITS: Final = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
+#: The most times of day that a rule lists one by one.
+_MAX_TIMES: Final = 4
+
+
+class Reporter:
+    """Extends the methods ``tick`` and ``apply_async`` of any beat ``scheduler``.
+
+    The report includes the ``others``, which run in that scheduler's ticks (`app_scheduler.add`).
+    """
+
+    def __init__(self, scheduler: Any, *others: Any) -> None:
+        self._scheduler, self._cluster = scheduler, scheduler.app.conf.clusterkit_cluster_file
+        self._store: Any = store_client(self._cluster, retry_for=0)
+        #: Entry name -> its latest runs, with the keys of `_NO_RUN`. An outcome outlives the result.
+        self._runs: dict[str, deque[dict[str, str]]] = defaultdict(lambda: deque(maxlen=_RECENT))
+        #: Entry name -> its `total_run_count` in the last report.
+        self._counts: dict[str, int] = {}
+        self._missing: list[str] = []
+        self._next_report, self._error = 0.0, ""
+        self._all, self._tick = (scheduler, *others), scheduler.tick
+        scheduler.tick = self.tick
+        for member in self._all:
+            member.apply_async = functools.partial(self.apply_async, member.apply_async)
+
+    def apply_async(self, send: Any, /, entry: Any, *args: Any, **options: Any) -> Any:
+        """Send the task of ``entry`` with a scheduler's own method ``send``, and remember its id."""
+        run = {"last_id": "", "outcome": "not sent"}
+        try:
+            result = send(entry, *args, **options)
+            task_id, is_ignored = getattr(result, "id", ""), getattr(result, "ignored", False)
+            # The app's own backend is not read: it could block the scheduler.
+            is_stored = task_id and not (is_ignored or self._cluster.app_backend)
+            run = {"last_id": task_id, "outcome": states.PENDING if is_stored else "sent"}
+            return result
+        finally:
+            self._runs[entry.name].append(run | {"last_run": datetime.now(UTC).isoformat()})
+
+    def tick(self, *args: Any, **options: Any) -> Any:
+        """Send the tasks that are due or requested, report the schedule, and return the seconds to sleep."""
+        try:
+            seconds = self._tick(*args, **options)
+        except RedisError:  # the status checks the store itself
+            raise
+        except Exception as error:
+            # The service is restarted, and counts as running while it imports the app.
+            with contextlib.suppress(Exception):
+                self._store.set(CRASH, type(error).__name__, ex=_CRASH_EXPIRY)
+            raise
+        try:
+            if not getattr(self._scheduler, "clusterkit_standby", False):
+                self._serve()
+            self._error = ""
+        except Exception as error:  # noqa: BLE001 - a report must never stop the schedule
+            if self._error != (text := repr(error)):
+                _log.warning("beat: cannot report the schedule or take requests: %s", text)
+            self._error = text
+        return seconds
+
+    def _serve(self) -> None:
+        if not self._next_report:  # the first tick: continue the previous scheduler's record
+            self._store.delete(CRASH)
+            for entry in json.loads(self._store.get(REPORT) or "{}").get("entries", ()):
+                name, before = entry["name"], entry.get("failures", 0) - (entry["outcome"] in _FAILED)
+                runs = [
+                    *[_NO_RUN | {"outcome": states.FAILURE}] * before,
+                    {key: entry[key] for key in _NO_RUN},
+                ]
+                self._runs[name] = deque([*runs, *self._runs[name]], maxlen=_RECENT)
+                self._counts[name] = entry.get("run_count", 0)
+            self._next_report = time.monotonic()
+        answers = {}
+        for request in self._store.smembers(REQUESTS):
+            if self._store.srem(REQUESTS, request):
+                key, name = json.loads(request)
+                answers[key] = self._send(name)
+        try:
+            if answers or time.monotonic() >= self._next_report:
+                self._report()  # first, so that a caller sees its run in the list
+        finally:
+            for key, answer in answers.items():
+                self._store.set(ANSWER + key, json.dumps(answer), ex=120)
+
+    def _send(self, name: str) -> dict[str, str]:
+        try:
+            for scheduler in self._all:
+                for found in self._entries(scheduler, name):
+                    return self._send_entry(scheduler, found)
+        except Exception as error:  # noqa: BLE001 - the app's code may raise anything
+            _log.exception("beat: cannot send %r on request", name)
+            return {"error": f"{type(error).__name__}: {error}"}
+        return {}
+
+    def _send_entry(self, scheduler: Any, found: Any) -> dict[str, str]:
+        entry = scheduler.Entry(found, app=scheduler.app) if hasattr(scheduler, "Model") else found
+        _log.info("Scheduler: Sending task %s (%s) on request", entry.name, entry.task)
+        if "apply_entry" not in beat.own_names(type(scheduler)):
+            result = scheduler.apply_async(entry, producer=scheduler.producer, advance=False)
+            return {"id": getattr(result, "id", "")}
+        # The app's method may prepare the run. Like Celery's, it returns nothing and only logs errors.
+        runs = self._runs[entry.name]
+        before = runs[-1] if runs else None
+        scheduler.apply_entry(entry, producer=scheduler.producer)
+        if not runs or runs[-1] is before or runs[-1]["outcome"] == "not sent":
+            return {"error": "the app's scheduler class was not seen to send a task"}
+        return {"id": runs[-1]["last_id"]}
+
+    def _entries(self, scheduler: Any, name: str | None = None) -> list[Any]:
+        """Return the entry ``name``, or else up to 1,001 entries. For django-celery-beat, they are rows."""
+        limit = _MAX_ENTRIES + 1
+        if hasattr(scheduler, "Model"):  # its `schedule` omits disabled entries, and later one-off entries
+            rows = scheduler.Model.objects.select_related("interval", "crontab", "solar", "clocked")
+            return list(rows.order_by("-enabled", "name")[:limit] if name is None else rows.filter(name=name))
+        if not isinstance(scheduler, RedBeatScheduler):
+            return [entry for entry in scheduler.schedule.values() if name in {None, entry.name}][:limit]
+        found, keys = [], self._store.zrangebyscore(DUE, "-inf", "+inf", 0, limit) if name is None else ()
+        for key in [key.decode() for key in keys] if name is None else [PREFIX + name]:
+            with contextlib.suppress(KeyError):
+                found.append(scheduler.Entry.from_key(key, app=scheduler.app))
+        return found
+
+    def _report(self) -> None:
+        started = time.monotonic()
+        self._next_report = started + _MIN_PAUSE
+        entries = [entry for scheduler in self._all for entry in self._entries(scheduler)]
+        notes = [f"Only {_MAX_ENTRIES:,} of the entries are listed."] if len(entries) > _MAX_ENTRIES else []
+        if self._cluster.app_scheduler:
+            notes.append(
+                "The app has its own scheduler class. Entries that it has not loaded are missing,"
+                " and it may not follow these rules and next runs."
+            )
+            notes += self._left_out(entries) if len(entries) <= _MAX_ENTRIES else []
+        for name in self._runs.keys() - {entry.name for entry in entries}:
+            del self._runs[name]
+        host = os.environ.get("CLUSTERKIT_HOST") or socket.gethostname()
+        report = {
+            "scheduler": f"{host}, process {os.getpid()}",
+            "at": datetime.now(UTC).isoformat(timespec="seconds"),
+            "notes": notes,
+            "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda entry: entry["name"]),
+        }
+        if digest := os.environ.get(DIGEST_VARIABLE):
+            report["export"] = digest
+        self._counts = {entry.name: getattr(entry, "total_run_count", 0) for entry in entries}
+        self._store.set(REPORT, json.dumps(report))
+        pause = _PAUSE_FACTOR * (time.monotonic() - started)
+        self._next_report = started + min(max(pause, _MIN_PAUSE), _MAX_PAUSE)
+
+    def _left_out(self, entries: list[Any]) -> list[str]:
+        """Return a note, and log it once, if ``entries`` lack a part of `beat_schedule`."""
+        missing = sorted(
+            {*map(str, self._scheduler.app.conf.beat_schedule)} - {str(entry.name) for entry in entries}
+        )
+        note = f"No scheduler has loaded these entries of beat_schedule: {', '.join(missing)}."
+        if missing and missing != self._missing:
+            _log.warning("beat: %s", note)
+        self._missing = missing
+        return [note] if missing else []
+
+    def _describe(self, entry: Any) -> dict[str, Any]:
+        app, runs = self._scheduler.app, self._runs[entry.name]
+        run, count = runs[-1] if runs else _NO_RUN, getattr(entry, "total_run_count", 0)
+        row = {"name": entry.name, "task": entry.task, "enabled": getattr(entry, "enabled", True)}
+        row |= {"rule": "unknown", "timezone": "", "next_run": ""}
+        row |= {"run_count": count, "failures": self._failures(runs)}
+        with contextlib.suppress(Exception):  # one broken entry must not hide the others
+            rule, zone = entry.schedule, getattr(entry.schedule, "tz", app.timezone)
+            row |= {"rule": in_words(rule), "timezone": str(zone)}
+            last = maybe_make_aware(entry.last_run_at or getattr(entry, "date_changed", None) or app.now())
+            known = datetime.fromisoformat(run["last_run"]) if run["last_run"] else None
+            # `schedule_changes` moves the last run too, but counts none.
+            if count and not (
+                known and ((last - known).total_seconds() < 1 or count == self._counts.get(entry.name))
+            ):
+                known, run = last, _NO_RUN | {"last_run": last.isoformat()}
+                runs.append(run)  # another scheduler did not report this run
+            run = run | {"last_run": known.astimezone(zone).isoformat(timespec="seconds") if known else ""}
+            if row["enabled"] and type(rule).__module__.startswith(_KNOWN):
+                due = _next_run(rule, last.astimezone(zone))
+                if (start := getattr(entry, "start_time", None)) and maybe_make_aware(start) > app.now():
+                    due = entry.due_start_time(zone)
+                row["next_run"] = due.astimezone(zone).isoformat(timespec="seconds")
+        return row | run
+
+    def _failures(self, runs: deque[dict[str, str]]) -> int:
+        """Update the outcomes of ``runs``, and count the failures since the last success."""
+        failures = 0
+        for run in reversed(runs):
+            state = self._update(run)
+            failures += state in _FAILED
+            if state in {states.SUCCESS, "IGNORED"} or (
+                state == "sent" and datetime.fromisoformat(run["last_run"]) < datetime.now(UTC) - _UNRECORDED
+            ):
+                break
+        return failures
+
+    def _update(self, run: dict[str, str]) -> str:
+        """Return the state of ``run``. Without a result, its history still has a failure."""
+        final, task_id = {*states.READY_STATES, *_FAILED}, run["last_id"]
+        with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
+            if task_id and run["outcome"] not in {"sent", *final}:
+                run["outcome"] = self._scheduler.app.backend.get_task_meta(task_id, cache=False)["status"]
+        with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
+            if task_id and run["outcome"] not in final and (state := history.state_of(self._store, task_id)):
+                if state in final:
+                    run["outcome"] = states.FAILURE if state in _FAILED else state
+                return state
+        return run["outcome"]
+
+
+def _next_run(rule: Any, last: datetime) -> Any:
+    if isinstance(rule, crontab):
+        start, delta, _ = rule.remaining_delta(last)
+        return start + delta
+    if isinstance(rule, schedule) and not rule.relative:
+        return last.astimezone(UTC) + rule.run_every
+    return rule.remaining_estimate(last) + datetime.now(UTC)
+
+
+def in_words(rule: Any) -> str:
+    """Describe a Celery schedule, such as `at 02:30 on Monday to Friday`."""
+    if not type(rule).__module__.startswith(_KNOWN):
+        return f"decided by {type(rule).__name__}"
+    if isinstance(rule, schedule):
+        unit = next((unit for unit, size in _UNITS.items() if rule.seconds % size == 0), "second")
+        return _every(rule.seconds / _UNITS[unit], unit)
+    if not isinstance(rule, crontab):
+        return "once" if hasattr(rule, "clocked_time") else str(rule).strip("<>")
+    minutes, hours = sorted(rule.minute), sorted(rule.hour)
+    week = [calendar.day_name[day - 1] for day in range(7)]  # Celery starts with Sunday
+    days = [
+        words.format(_ranges(values, names))
+        for words, values, count, names in (
+            ("on {}", rule.day_of_week, 7, week),
+            ("on day {} of the month", rule.day_of_month, 31, range(32)),
+            ("in {}", rule.month_of_year, 12, calendar.month_name),
+        )
+        if len(values) < count
+    ]
+    if len(minutes) * len(hours) <= _MAX_TIMES:
+        times = ", ".join(f"{hour:02}:{minute:02}" for hour in hours for minute in minutes)
+        return " ".join([f"at {times}", *(days or ["every day"])])
+    step = 60 // len(minutes)
+    is_regular = len(minutes) > 1 and minutes == [*range(0, 60, step)] and 60 % step == 0
+    when = _every(step, "minute") if is_regular else f"every hour at minute {_ranges(minutes, range(60))}"
+    during = [] if hours == [*range(24)] else [f"during hour {_ranges(hours, range(24))}"]
+    return " ".join([when, *during, *days])
+
+
+def _every(number: float, unit: str) -> str:
+    return f"every {unit}" if number == 1 else f"every {number:.10g} {unit}s"
+
+
+def _ranges(values: Any, names: Any) -> str:
+    runs = itertools.groupby(enumerate(sorted(values)), lambda pair: pair[1] - pair[0])
+    ends = ([str(names[value]) for _, value in run] for _, run in runs)
+    return ", ".join(f"{end[0]} to {end[-1]}" if end[2:] else ", ".join(end) for end in ends)

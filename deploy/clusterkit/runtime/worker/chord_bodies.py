@@ -1,0 +1,75 @@
+"""Keeps the body of a chord among the failed tasks if the worker cannot send it.
+
+Celery then fails the chord and discards the header's results. No task has failed, so none would be kept.
+"""
+
+from __future__ import annotations
+
+import os
+import traceback
+from datetime import UTC, datetime
+from typing import Any
+
+from celery.canvas import group, maybe_signature
+
+from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.failure_record import FAILED, Failure
+from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.core.publish import frames
+
+
+def guarded(task: Any, request: Any, signature: Any) -> Any:
+    """Return ``signature``, the body that ``task`` sends for ``request``, with a ``delay`` that keeps it."""
+    body: Any = maybe_signature(signature, app=task.app)
+
+    def delay(results: Any) -> Any:
+        try:
+            return body.apply_async((results,))
+        except Exception as error:
+            if task.app.conf.get("clusterkit_cluster_file"):
+                _keep(task, request, body, results, error)
+                if isinstance(body, group):  # Celery would revoke its members, so no retry could run them
+                    _spare_from_revoke(body)
+            raise
+
+    body.delay = delay
+    return body
+
+
+def _spare_from_revoke(body: Any) -> None:
+    result = body.freeze()
+    result.revoke = lambda: None
+    body.freeze = lambda: result
+
+
+def _keep(task: Any, request: Any, body: Any, results: Any, error: Exception) -> None:
+    """Keep a task that passes ``results`` on to ``body``, which may be a whole workflow, or have no route."""
+    failure = Failure(
+        kind=type(error).__name__,
+        error=f"cannot send the chord's body {body.task}[{body.id}]: {error!r:.1000}",
+        traceback=size_limits.shortened(traceback.format_exc()),
+        node=request.hostname,
+        queue=named(request.delivery_info) or "",
+        time=datetime.now(UTC).isoformat(),
+        release=os.environ.get("CLUSTERKIT_RELEASE", ""),
+    )
+    with frames.captured(task.app) as messages:
+        task.app.send_task(
+            "celery.accumulate",
+            [results],
+            {"index": 0},
+            chain=[*(body.options.get("chain") or ()), body],
+            queue=failure.queue,
+            serializer=body.options.get("serializer") or task.serializer,
+            headers={FAILURE: failure.to_header()},
+            ignore_result=False,
+        )
+    content = messages[0].content
+    headers = content.properties.pop("application_headers")
+    # Uncompressed, it would fail like a body that is too large.
+    is_large = len(content.body) > task.app.conf.clusterkit_cluster_file.max_message_size
+    compression = "zlib" if is_large and "compression" not in headers else None
+    with task.app.producer_or_acquire() as producer:
+        options = {"exchange": FAILED, "mandatory": True, "retry": True, **content.properties}
+        producer.publish(content.body, FAILED, headers=headers, compression=compression, **options)

@@ -1,0 +1,223 @@
+"""Passes tasks to the worker's pool, and rejects a task's message if handling it raises unexpectedly.
+
+This concerns exceptions outside the task's own code. In Celery 5.7, they crash the worker's main process, or
+leave the message unacknowledged forever. They can also silently reduce the concurrency of a thread or
+greenlet pool.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from billiard.einfo import ExceptionInfo
+from celery import bootsteps
+from celery.app.trace import fast_trace_task
+from celery.exceptions import BackendError
+from celery.utils.log import get_logger
+from celery.worker.state import active_requests, reserved_requests, task_ready
+from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
+
+from clusterkit.runtime.compat.internals import snapshot
+from clusterkit.runtime.compat.profiling import stacks
+from clusterkit.runtime.compat.worker import green_pools, prefork
+from clusterkit.runtime.compat.worker.consumer import intercept_jobs
+from clusterkit.runtime.compat.worker.request import decoded_body
+from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
+from clusterkit.runtime.worker.settle.failures import HardTimeLimit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
+    from clusterkit.runtime.core.store.rejections import Recorder
+
+logger = get_logger(__name__)
+
+#: Errors of the broker, the result store or the network. The message is requeued, not dead-lettered.
+INFRASTRUCTURE_ERRORS: Final = (OSError, OperationalError, RedisError, BackendError)
+
+
+class _Consumer(Connected, PoolOwner, Settling, Protocol): ...
+
+
+class ErrorBoundary:
+    """Keeps an unexpected error in the worker's handling of one task from stopping the whole worker.
+
+    It wraps the calls that pass tasks from Celery's ``consumer`` to the pool. If such a call raises, only
+    that task's message is requeued or dead-lettered. Broker connection errors still propagate.
+    """
+
+    def __init__(self, consumer: _Consumer, rejections: Recorder) -> None:
+        self._consumer, self._rejections = consumer, rejections
+        #: These propagate: the consumer reconnects, and the broker redelivers its messages.
+        self.connection_errors = (*consumer.connection_errors, *consumer.channel_errors)
+        self._runs: weakref.WeakKeyDictionary[Any, Run] = weakref.WeakKeyDictionary()
+        self._process, self.apply_unguarded = intercept_jobs(
+            consumer.controller, consumer.pool, self.process, self._apply_async
+        )
+        if consumer.pool.is_green:
+            green_pools.mark_terminated_greenlets(consumer.pool)
+        if consumer.on_task_request == self._process:
+            consumer.on_task_request = self.process
+
+    def process(self, request: Any) -> None:
+        """Send ``request`` to the pool. On any error but a connection error, reject its message."""
+        try:
+            self._process(request)
+        except self.connection_errors:
+            raise
+        except Exception as error:  # noqa: BLE001 - must affect only this message
+            if self._consumer.pool.uses_semaphore:
+                for job in prefork.jobs(self._consumer.pool).values():
+                    if getattr(job, "correlation_id", None) == request.id and not job.accepted():
+                        job.discard()
+                self._consumer.controller.semaphore.release()
+            self.abandon(request, error)
+
+    def _apply_async(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        request: Any = getattr(options.get("callback"), "__self__", None)
+        if not hasattr(request, "reject"):  # not a task
+            return self.apply_unguarded(target, args, kwargs, **options)
+        run = self._runs[request] = Run()
+        for name in ("callback", "error_callback", "timeout_callback"):
+            if options.get(name):
+                options[name] = functools.partial(self._consumer.settle, request, options[name])
+        pool = self._consumer.pool
+        if not pool.uses_semaphore:
+            if target is fast_trace_task:  # avoid decoding the body again
+                args = (*args[:3], decoded_body(request), None, None)
+            if hasattr(pool, "timeout"):  # gevent; the other pools here have no time limits
+                target, args = _call_with_limit, (options["timeout"] or pool.timeout, target, *(args or ()))
+                options["timeout"] = 0
+            options["accept_callback"] = functools.partial(self._log_errors, options["accept_callback"])
+            options["callback"] = self._finisher(request, run, options)
+            target, args = capture_errors, (target, *(args or ()))
+        return run.follow(self.apply_unguarded(target, args, kwargs, **options))
+
+    def _log_errors(self, callback: Callable[..., Any], *args: Any) -> None:
+        try:
+            callback(*args)
+        except self.connection_errors:
+            raise
+        except Exception:
+            logger.exception("callback %r failed; the task continues", callback)
+
+    def _finisher(self, request: Any, run: Run, callbacks: dict[str, Any]) -> Callable[..., Any]:
+        succeeded, timed_out = callbacks["callback"], callbacks["timeout_callback"]
+        failed = functools.partial(self._consumer.settle, request, request.on_failure)
+
+        def finish(outcome: Any) -> None:
+            try:
+                if isinstance(outcome, HardTimeLimit):
+                    request.stack_at_limit = stacks.of_error(outcome)
+                    timed_out(False, outcome.seconds)  # noqa: FBT003 - Celery's signature
+                elif not green_pools.is_terminated():
+                    (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)
+            finally:
+                run.finished = True
+
+        return finish
+
+    def is_in_pool(self, request: Any) -> bool:
+        """Return whether the pool is running ``request`` or has queued it."""
+        return request in self._runs and not self._runs[request].is_over
+
+    def waiting(self) -> list[Any]:
+        """Return the requests that wait for a free thread."""
+        return [request for request, run in list(self._runs.items()) if run.is_waiting]
+
+    def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
+        """Cancel and return the requests that wait for a pool thread: all of them, or those in ``only``."""
+        runs = list(self._runs.items())
+        return [request for request, run in runs if (only is None or request in only) and run.cancel()]
+
+    def should_requeue(self, error: BaseException) -> bool:
+        """Return whether to requeue a message after ``error``, rather than dead-letter it."""
+        return isinstance(error, INFRASTRUCTURE_ERRORS) or self._consumer.blueprint.state != bootsteps.RUN
+
+    def abandon(self, request: Any, error: BaseException) -> None:
+        """Give up on the task ``request`` after an unexpected ``error``: log it, and reject the message.
+
+        The message is requeued after an I/O, broker or result store error, or if the consumer is stopping.
+        Otherwise the message is dead-lettered.
+        """
+        requeue = self.should_requeue(error)
+        fate = "was already settled" if request.acknowledged else "requeued" if requeue else "dead-lettered"
+        kind = type(error).__name__
+        logger.critical("task %s[%s] %s: %s: %s", request.name, request.id, fate, kind, error, exc_info=error)
+        try:
+            if not request.acknowledged and not requeue:
+                self._rejections.write(request.message, error)
+            request.reject(requeue=requeue)
+        except self.connection_errors:
+            raise
+        except Exception:  # from sending the event; the message is rejected before that
+            logger.exception("cannot report the rejection of task %s[%s]", request.name, request.id)
+        finally:
+            task_ready(request)
+
+    def forget(self, message: Any) -> None:
+        """Remove the request of ``message`` from Celery's worker state, after the message was rejected."""
+        for request in snapshot(reserved_requests) | snapshot(active_requests):
+            if request.message is message:
+                request.acknowledged = True
+                task_ready(request)
+
+
+class Run:
+    """Tracks whether one task that was passed to the pool is waiting, running or finished."""
+
+    def __init__(self) -> None:
+        self.finished = False
+        self._handle: Callable[[], Any] | None = None
+
+    def follow(self, handle: Any) -> Any:
+        """Remember and return ``handle``, the prefork job, greenlet or future that runs the task."""
+        # The thread pool wraps its future in a temporary object. eventlet's pool returns None, which is fine:
+        # its greenlets always exit through `capture_errors`.
+        run = getattr(handle, "f", handle)
+        if run is not None:
+            self._handle = weakref.ref(run)  # the handle references the request, which owns this object
+        return handle
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the task is waiting for a thread."""
+        handle = self._handle() if self._handle else None
+        return isinstance(handle, Future) and not handle.done() and not handle.running()
+
+    def cancel(self) -> bool:
+        """Cancel the task if it is waiting for a thread, and return whether it was cancelled."""
+        handle = self._handle() if self._handle else None
+        return isinstance(handle, Future) and not handle.done() and handle.cancel()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the task has ended. This is also true if the pool has discarded the task."""
+        if self.finished or self._handle is None:
+            return self.finished
+        handle = self._handle()
+        is_done = getattr(handle, "ready", None) or getattr(handle, "done", None)
+        return handle is None or bool(is_done and is_done())
+
+
+def capture_errors(target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call ``target`` and return its result. If ``target`` raises, return the error instead of raising."""
+    if green_pools.is_terminated():
+        return None
+    try:
+        return target(*args, **kwargs)
+    except HardTimeLimit as limit:
+        return limit
+    except Exception:  # noqa: BLE001
+        return ExceptionInfo()
+
+
+def _call_with_limit(seconds: float | None, target: Callable[..., Any], *args: Any) -> Any:
+    import gevent  # noqa: PLC0415 - optional dependency
+
+    with gevent.Timeout(seconds, seconds and HardTimeLimit(seconds)):
+        return target(*args)

@@ -1,0 +1,344 @@
+"""Implements the fast path, on which a prefork worker's main process does not parse the message.
+
+The main process reads only the task's name, and passes the raw message to a pool process, which parses it and
+runs the task. If the task succeeds, the main process just acknowledges the message, sends the task's events
+and updates its counters. The main process builds Celery's ``Request`` only when it needs one, for example
+because the task fails, runs for a long time or is the subject of a control command.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import time
+from dataclasses import dataclass
+from json.encoder import encode_basestring_ascii as quoted
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from celery import bootsteps, current_app, signals
+from celery.app.trace import fast_trace_task
+from celery.utils.imports import symbol_by_name
+from celery.utils.log import get_logger
+from celery.worker import state, strategy
+from kombu.serialization import loads
+
+from clusterkit.runtime.compat.amqp import wire
+from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime.compat.worker import prefork, task_log, tracer
+from clusterkit.runtime.contract import custom_properties, notices, priority_order
+from clusterkit.runtime.contract.counters import Histogram, sender_of
+from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, SENT
+from clusterkit.runtime.contract.queues import DELAY, hide_delay
+from clusterkit.runtime.core.store import history
+from clusterkit.runtime.worker.protocols import Connected, PoolOwner
+from clusterkit.runtime.worker.receive import validation
+from clusterkit.runtime.worker.settle import deferral
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from clusterkit.runtime.contract.replies import FastPathUse, Stats
+
+logger = get_logger(__name__)
+
+#: Seconds until the fast path notices a change that the app makes by itself, such as a new signal receiver.
+_RECHECK_INTERVAL: Final = 1.0
+_resolved: Final = functools.cache(symbol_by_name)
+#: The events of a successful task: received, started and succeeded.
+_EVENTS: Final = 3
+
+#: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
+#: its run time in seconds, its events as JSON, its history if it has one, and `sender_of` its message.
+Summary = tuple[str, str, float | None, float, str, history.Record | None, str | None]
+
+
+class _Consumer(Connected, PoolOwner, Protocol):
+    event_dispatcher: Any
+    on_task_message: set[Any]
+    qos_global: bool
+    admission: Any
+    fast_path: FastPath
+    fast_path_count: int
+    batches: Any
+
+    def has_custom_handler(self) -> bool: ...
+
+    def defer_ack(self, message: Any) -> bool: ...
+
+
+class FastPath(dict[str, Any]):
+    """A cache of the tasks whose messages the worker's main process can pass to the pool unparsed.
+
+    Maps a task's name to the task if it qualifies, and otherwise to None. Call ``clear`` before changing a
+    task option that can disqualify a task, such as its rate limit. Tasks whose ``Request`` is not
+    ``request_class`` do not qualify.
+    """
+
+    def __init__(self, consumer: _Consumer, request_class: type) -> None:
+        self._consumer, self._request_class = consumer, request_class
+        if consumer.hub:
+            consumer.timer.call_repeatedly(_RECHECK_INTERVAL, self.clear)
+
+    def __missing__(self, name: str) -> Any:
+        task = self._consumer.app.tasks.get(name)
+        self[name] = task if task and not self.obstacle(task) else None
+        return self[name]
+
+    def obstacle(self, task: Any) -> str:
+        """Return the feature, such as "a rate limit", that excludes ``task`` from the fast path, or "".
+
+        On the fast path, the worker's main process passes messages to a pool process without parsing them.
+        """
+        consumer = self._consumer
+        events = consumer.event_dispatcher
+        obstacles = {
+            "a custom Request": task.Request is not self._request_class,
+            "a custom Strategy": _resolved(task.Strategy) is not strategy.default,
+            "early acknowledgement": not task.acks_late,
+            "a soft time limit": task.soft_time_limit or prefork.inner(consumer.pool).soft_timeout,
+            "a receiver of task_received": signals.task_received.receivers or consumer.on_task_message,
+            "a custom consumer": consumer.has_custom_handler(),
+            "custom events": events
+            and (not isinstance(events, BufferedDispatcher) or events.serializer != "json"),
+            "classic queues": consumer.qos_global,
+            "the log level DEBUG": strategy.logger.isEnabledFor(logging.DEBUG),
+        }
+        reason = next((name for name, applies in obstacles.items() if applies), "")
+        return consumer.admission.obstacle(task.name) or reason
+
+    def stats(self) -> FastPathUse:
+        """Return statistics on the fast path, on which a pool process parses the messages."""
+        tasks = self._consumer.app.tasks.items()
+        obstacles = {name: why for name, task in tasks if (why := self.obstacle(task))}
+        return {"finished": self._consumer.fast_path_count, "obstacles": obstacles}
+
+    def request_of(self, delivery: wire.Delivery) -> Any:
+        """Build a Celery ``Request`` from the unparsed message ``delivery``, and report it as received.
+
+        The task is added to the worker's reserved tasks, but is not run. Return None if the message is
+        invalid or cannot run immediately, for example because it has an ETA.
+        """
+        consumer = self._consumer
+        try:
+            message = delivery.parse()
+            check_immediate(message, delivery.type)
+            request = self._request_class(
+                message,
+                on_ack=functools.partial(consumer.call_soon, message.ack_log_error),
+                on_reject=functools.partial(consumer.call_soon, message.reject_log_error),
+                app=consumer.app,
+                hostname=consumer.hostname,
+                eventer=consumer.event_dispatcher,
+                task=delivery.task,
+                connection_errors=consumer.connection_errors,
+                utc=consumer.app.uses_utc_timezone(),
+            )
+        except Exception:  # noqa: BLE001 - the usual path reports it
+            return None
+        delivery.replace_with(message)
+        request.defer_ack = consumer.defer_ack
+        state.task_reserved(request)
+        try:
+            if not delivery.is_logged:
+                task_log.received.log([message])
+            arrived = time.time() - time.monotonic() + delivery.arrived
+            request.send_event("task-received", timestamp=arrived, **request.described())
+        except Exception:
+            logger.exception("cannot report the arrival of task %s[%s]", request.name, request.id)
+        return request
+
+
+class FastPathStep(bootsteps.StartStopStep):
+    """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
+
+    def info(self, consumer: _Consumer) -> Stats:
+        """Return the ``inspect stats`` entry on tasks that ran without being parsed by the main process.
+
+        Return {} if this worker does not send tasks to its pool in batches, which that optimization requires.
+        """
+        return {"clusterkit_fast_path": consumer.fast_path.stats()} if consumer.batches else {}
+
+
+# What `batches` sends to a pool process, what runs there, and what comes back.
+
+
+class Shared(NamedTuple):
+    """The settings that a pool process needs to decode a batch of messages and build their task events."""
+
+    accept: Collection[str] | None
+    with_events: Collection[str]
+    """The names of the tasks that send events."""
+    event_fields: str
+    """The fields that all events have, as JSON without braces."""
+    clock: int
+    """The first of the values of the worker's logical clock that are reserved for this batch."""
+
+
+def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) -> Shared:
+    """Return the settings that are sent to a pool process along with the task messages in ``batch``.
+
+    The process uses them to decode the messages and create task events. ``accept`` lists the accepted content
+    types. ``events`` is the worker's event dispatcher, whose logical clock is advanced for those events.
+    """
+    if not (events and events.enabled and (not events.groups or "task" in events.groups)):
+        return Shared(accept, (), "", 0)
+    count = _EVENTS * len(batch)
+    clock = events.clock.adjust(events.clock.value + count) - count
+    return Shared(accept, {each.type for each in batch if each.task.send_events}, events.common_fields, clock)
+
+
+@dataclass(slots=True)
+class Call:
+    """A decoded task message in a pool process.
+
+    ``headers``, ``payload`` and ``delivery_info`` have the same meaning as in kombu's ``Message``.
+    """
+
+    headers: dict[str, Any]
+    payload: Any
+    delivery_info: dict[str, Any]
+    properties: dict[str, Any]
+    events: tuple[str, str, str] | None = None
+    """The JSON text of the task's events, around the values that are known only after it has run."""
+
+
+def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
+    """Decode the task messages that a pool process was sent, and log them as received.
+
+    Return one item per job, in order: a `Call`, or None if the main process must handle the message, for
+    example because it is invalid or has an ETA. A job that is already decoded is returned unchanged.
+    """
+    calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
+    offset, unlogged = time.time() - time.monotonic(), []
+    for position, (job, call) in enumerate(zip(jobs, calls, strict=True)):
+        if type(call) is Call:
+            name, _, _, _, arrived, is_logged = job
+            if not is_logged:
+                unlogged.append(call)
+            if name in shared.with_events:
+                call.events = _events(shared, position, call, arrived + offset)
+    task_log.received.log(unlogged)
+    return calls
+
+
+def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[str, str]) -> Call | None:
+    try:
+        properties, text = wire.decode(header, body)
+        payload = loads(
+            text, properties.get("content_type"), properties.get("content_encoding"), shared.accept
+        )
+        delivery_info = {**route, "priority": properties.get("priority"), "redelivered": False}
+        if DELAY.match(route.get("routing_key") or ""):
+            hide_delay(delivery_info)  # a deferred message has no ETA
+        call = Call(properties["application_headers"], payload, delivery_info, properties)
+        check_immediate(call, name)
+    except Exception:  # noqa: BLE001 - the usual path reports it
+        return None
+    return call
+
+
+def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
+    described = notices.described(call.headers, call.delivery_info.get("routing_key"))
+    published = described.pop("published") or "null"
+    common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
+    clock = shared.clock + _EVENTS * position
+    fields = json.dumps(described)
+    return (
+        f'{common}{clock},"type":"task-received","timestamp":{arrived:.6f},{fields[1:]}',
+        f'{common}{clock + 1},"type":"task-started","timestamp":',
+        f'{common}{clock + 2},"type":"task-succeeded","timestamp":',
+    )
+
+
+def execute(call: Call) -> tuple[Any, Summary | None]:
+    """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
+
+    The summary holds the task's metrics and events. It is None unless the task succeeded.
+    """
+    headers, properties = call.headers, call.properties
+    request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
+        **headers,
+        "properties": properties,
+        "reply_to": properties.get("reply_to"),
+        "correlation_id": properties.get("correlation_id"),
+        "delivery_info": call.delivery_info,
+    }
+    if custom_properties.HEADER in headers:
+        custom_properties.unpack(request, headers)
+    if priority_order.HEADER in headers:
+        priority_order.restore(request, headers)
+    name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
+    embed, attempt = call.payload[2] or {}, None
+    is_repeated = headers.get("retries") or ORIGIN in headers or DEFERRED in headers
+    if headers.get("group") or is_repeated or embed.get("chain") is not None:
+        attempt = history.Attempt(request | embed, tracer.node_name(), started)
+    result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
+    failed, text, seconds = result
+    if failed or seconds is None:
+        return result, None
+    events = ""
+    if call.events:
+        received, start, success = call.events
+        events = (
+            f"{received},{start}{started:.6f}}},"
+            f'{success}{time.time():.6f},"result":{quoted(text)},"runtime":{seconds}}}'
+        )
+    return result, (
+        headers["task"],
+        name,
+        None if sent is None else max(started - sent, 0.0),
+        seconds,
+        events,
+        attempt.record("SUCCESS") if attempt else None,
+        sender_of(headers),
+    )
+
+
+class Totals(NamedTuple):
+    """The metrics and events of a batch's successful tasks, summed up for the main process to report."""
+
+    names: dict[str, int]
+    """The number of tasks by display name."""
+    durations: dict[str, tuple[Histogram, Histogram]]
+    """The waits and the run times by task name."""
+    events: str
+    """The events of all tasks, as JSON objects with commas between them."""
+    records: list[history.Record]
+    senders: dict[tuple[str, str], int]
+    """The number of tasks by `sender_of` and task name."""
+
+
+def total(summaries: list[Summary]) -> Totals:
+    """Combine the counts, durations and events of a batch's successful tasks, one `Summary` per task."""
+    names: dict[str, int] = {}
+    durations: dict[str, tuple[Histogram, Histogram]] = {}
+    senders: dict[tuple[str, str], int] = {}
+    for task, name, waited, seconds, _, _, sender in summaries:
+        if sender is not None:
+            senders[sender, task] = senders.get((sender, task), 0) + 1
+        names[name] = names.get(name, 0) + 1
+        waits, runs = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
+        runs.add(seconds)
+        if waited is not None:
+            waits.add(waited)
+    events = ",".join([summary[4] for summary in summaries if summary[4]])
+    return Totals(names, durations, events, [summary[5] for summary in summaries if summary[5]], senders)
+
+
+def check_immediate(message: Any, name: str) -> None:
+    """Raise unless ``message`` is a valid call of task ``name`` that needs no special handling.
+
+    An ETA, an expiry, compression, a time limit and a dict as the body all need special handling. Such a
+    message must be decoded by the worker's main process rather than by a pool process.
+    """
+    validation.check(message)
+    get = message.headers.get
+    is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
+    if is_special or get("task") != name or isinstance(message.payload, dict):
+        raise ValueError(
+            "no action is needed: the worker decodes this message in its main process, because the message"
+            " has an ETA, an expiry, compression, a time limit, a dict body or an unexpected task name"
+        )
+    if deferral.obstacle(current_app, name, message):
+        raise ValueError("no action is needed: the worker's main process may defer this message")

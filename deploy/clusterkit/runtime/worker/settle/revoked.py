@@ -1,0 +1,45 @@
+"""Ends the workflow of a task that a worker revokes, terminates or finds expired.
+
+Celery counts such a task in its own chord, but leaves the rest of its chain pending, and any chord around it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import states
+from celery.exceptions import TaskRevokedError
+from kombu import serialization
+
+from clusterkit.runtime.compat.results import dependents
+from clusterkit.runtime.compat.worker.request import context_of
+from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.store.backend import store_of
+
+
+def end_workflow(request: Any, reason: str) -> None:
+    """Store REVOKED for the steps after the worker's ``request``, and send its error callbacks."""
+    context = context_of(request)
+    if not (context.chain or context.errbacks) or not (store := store_of(request.app)):
+        return
+    backend = request.task.backend
+    stored = backend.get_task_meta(request.id, cache=False)
+    if stored["status"] == states.SUCCESS and not publish_ids.supersedes(context, stored):
+        return  # an earlier delivery has continued the workflow
+    error = TaskRevokedError(reason)
+    dependents.fail_steps(backend, context.chain, error, states.REVOKED, store_ignored=request.store_errors)
+    if context.errbacks:
+        # This is the main process, which must neither run the app's code nor wait for room in a full queue.
+        # The delay queues have no limit.
+        serializer = serialization.registry.type_to_name[request.content_type]
+        errbacks.send(
+            store,
+            context,
+            error,
+            queue=named(request.delivery_info),
+            countdown=1,
+            ignore_result=True,
+            serializer=serializer,
+        )

@@ -1,0 +1,221 @@
+"""Lists what surrounds a running task, in order. Read `install` first.
+
+Celery executes a task through its *tracer*, which sends the signals, calls the task's function and handlers,
+stores the result, and sends the next steps of a workflow. Every pool calls the same wrapped tracer, and so do
+batches and the fast path.
+"""
+
+from __future__ import annotations
+
+import functools
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from celery import current_app, signals
+from celery.app.task import Context
+from celery.app.trace import trace_ok_t
+from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.utils.log import get_logger
+from kombu.utils.encoding import safe_repr
+from redis.exceptions import RedisError
+
+from clusterkit.runtime.compat.internals import is_process_terminating
+from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.compat.profiling import stacks
+from clusterkit.runtime.compat.worker import tracer
+from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core import server_waits
+from clusterkit.runtime.core.config import task_keys
+from clusterkit.runtime.util import subprocesses
+from clusterkit.runtime.util.watchdog import watchdog
+from clusterkit.runtime.worker import chord_bodies
+from clusterkit.runtime.worker.admit import unique
+from clusterkit.runtime.worker.execute import revokes
+from clusterkit.runtime.worker.receive import duplicates, redelivery
+from clusterkit.runtime.worker.settle import failures
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from celery import Celery
+
+
+logger = get_logger(__name__)
+
+#: The types returned by a call that has not run the function's body.
+_LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
+#: `execute.tracing.traced` if the cluster has `traces`. That module needs optional packages.
+span_wrapper: Callable[[Any, Callable[..., Any]], Callable[..., Any]] | None = None
+
+
+def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
+    """Wrap each task of ``app`` on the node ``hostname``.
+
+    Each list starts with the outermost wrapper. A wrapper takes the task and the next function. It returns a
+    function with the same parameters, or the next function itself if it does not concern the task.
+    """
+    around_tracer = (
+        _end_subprocesses if in_pool_process else _notify_watchdog,
+        _contain_errors,
+        _skip_revoked,
+        _skip_duplicates,
+        _export_span,
+        unique.share_result,
+    )
+    around_function = (
+        unique.reuse_result,
+        task_keys.checking_maps,
+        _protect_next_steps,
+        _require_completion,
+        # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
+    )
+    for task in app.tasks.values():
+        if task.__trace__ is not None:
+            tracer.replace(
+                task,
+                hostname,
+                whole=functools.partial(_nest, around_tracer, task),
+                before_start=functools.partial(_require_completion, task),
+                body=functools.partial(_nest, around_function, task),
+                handlers=failures.log_errors,
+                in_pool_process=in_pool_process,
+            )
+
+
+@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
+def _install_in_pool_process(sender: str, **_: Any) -> None:
+    install(current_app, sender, in_pool_process=True)
+    signals.worker_process_shutdown.connect(announcer.finish)  # a pool process skips `atexit`
+
+
+def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[..., Any]) -> Callable[..., Any]:
+    for wrapper in reversed(wrappers):
+        inner = wrapper(task, inner)
+    return inner
+
+
+def _end_subprocesses(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Kill the task's subprocesses if its pool process is terminated. After a crash, the pool does that."""
+    tracker = subprocesses.Tracker.latest
+    if not (tracker and subprocesses.is_supported()):
+        return run
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        tracker.begin(uuid)
+        try:
+            return run(uuid, args, kwargs, request)
+        finally:
+            if is_process_terminating():  # the task is requeued before this process exits
+                tracker.kill()
+            tracker.end()
+
+    return trace
+
+
+def _notify_watchdog(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Give the watchdog the name of a task that runs in the main process, and so could freeze it."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        watchdog.task_starts(task.name)
+        return run(uuid, args, kwargs, request)
+
+    return trace
+
+
+def _contain_errors(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Requeue the task if the result store fails, and keep errors such as `MemoryError` from the worker."""
+
+    @stacks.marks_task
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        try:
+            server_waits.running.set(uuid)
+            outcome = run(uuid, args, kwargs, request or {})
+        except (RedisError, SoftTimeLimitExceeded) as error:
+            # Not the task's own error, which the tracer stores. Celery would acknowledge the message.
+            logger.exception("Task %s[%s] is requeued: the result store failed", task.name, uuid)
+            raise Reject(repr(error), requeue=True) from error
+        except BaseException as error:
+            is_ordinary = isinstance(error, Exception) and not isinstance(error, MemoryError)
+            if is_ordinary or failures.is_termination(error):
+                raise
+            context = Context(request or {}, id=uuid, args=args, kwargs=kwargs)
+            return failures.outcome_after(error, task, context)
+        return failures.without_memory_error(outcome) if outcome.info else outcome
+
+    return trace
+
+
+def _skip_revoked(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Skip a revoked task. Ask the result store only if the marks in shared memory cannot rule that out."""
+    marks = revokes.marks
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any) -> Any:
+        marked = marks[crc32(uuid.encode()) % revokes.MARKS] or not marks[revokes.COMPLETE]
+        suspect = marked or request.get("eta") or request.get("stamps")
+        if suspect and revokes.is_revoked(task.app, uuid, request):
+            return revokes.outcome()
+        return run(uuid, args, kwargs, request)
+
+    return trace
+
+
+def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Skip a redelivered task that has already succeeded."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any) -> Any:
+        if (request.get("delivery_info") or {}).get("redelivered"):
+            redelivery.clear_flag_if_unstarted(task.app, request)
+            if duplicates.skip(task, uuid, request):
+                return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
+        outcome = run(uuid, args, kwargs, request)
+        if not outcome.info:
+            duplicates.recent_successes.append((uuid, request.get(SENT)))
+        return outcome
+
+    return trace
+
+
+def _export_span(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    return span_wrapper(task, run) if span_wrapper else run
+
+
+def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        request = task.request
+        if task.name == "celery.chord_unlock":
+            args = (args[0], chord_bodies.guarded(task, request, args[1]), *args[2:])
+        result = body(*args, **kwargs)
+        if request.chord:
+            request.chord = chord_bodies.guarded(task, request, request.chord)
+        if request.chain or request.callbacks:
+            failures.check_storable(task, result)
+        return result
+
+    return call
+
+
+def _require_completion(_task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Fail the task if ``body``, its function or ``before_start``, exits or returns code that has not run."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            result = body(*args, **kwargs)
+        except BaseException as error:
+            if isinstance(error, Exception) or failures.is_termination(error):
+                raise
+            raise failures.TaskExitedError(
+                f"the task raised {safe_repr(error)}, which counts as a failure;"
+                " change the task to return, or to raise a subclass of Exception"
+            ) from error
+        if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
+            getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
+            raise TypeError(
+                f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
+                " task `async def` and await the coroutine. If it is a generator, return a list instead"
+            )
+        return result
+
+    return call

@@ -1,0 +1,230 @@
+"""An error in the executor's thread affects only the calls concerned."""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import json
+import os
+import resource
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, wait
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import redis.exceptions
+from celery import Celery
+from celery.backends.base import Backend
+
+from clusterkit.runtime.configuration import configure, protect
+from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
+from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.executor import CallFuture, _Submitted, _Work
+
+
+class Store:
+    """A fake backend with an empty result store."""
+
+    def __init__(self, app: Celery) -> None:
+        self.exception_to_python = Backend(app).exception_to_python
+        self.deleted: list[set[Any]] = []
+        self.fail_fast_client = SimpleNamespace(
+            pubsub=self.away, delete=lambda *keys: self.deleted.append(set(keys))
+        )
+
+    def get_key_for_task(self, task_id: str) -> bytes:
+        return f"celery-task-meta-{task_id}".encode()
+
+    def away(self, **_: Any) -> Any:
+        raise redis.exceptions.ConnectionError("the store is away")
+
+    def mget(self, keys: list[bytes]) -> list[None]:
+        return [None for _ in keys]
+
+
+@pytest.fixture
+def dispatcher(monkeypatch: pytest.MonkeyPatch) -> Dispatcher:
+    app = protect(configure(Celery("unit", broker="memory://", set_as_current=False)))
+    monkeypatch.setattr(Celery, "backend", Store(app))
+    made = Dispatcher(app, _Work(), queue=None)
+    made._listen_at = time.monotonic() + 3_600
+    return made
+
+
+Settled = list[tuple[list[Any], dict[int, BaseException]]]
+
+
+def chunk(calls: list[Any], settled: Settled) -> Chunk:
+    return Chunk(
+        "m:f", json.dumps(calls), len(calls), lambda values, errors: settled.append((values, errors))
+    )
+
+
+def single_call() -> Chunk:
+    batch = _Submitted("m:f")
+    batch.waiting.append(("[1]", CallFuture()))
+    taken = batch.take(1)
+    assert taken
+    return taken
+
+
+def outcome(task_id: str, values: list[Any]) -> bytes:
+    result = {"values": values, "errors": {}, "seconds": 0.1, "by": "node/1"}
+    return json.dumps({"status": "SUCCESS", "task_id": task_id, "result": result}).encode()
+
+
+def test_calls_wait_during_a_store_outage(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._sent["id"] = chunk([[1]], settled)
+    dispatcher._listener = SimpleNamespace(
+        connection=SimpleNamespace(can_read=dispatcher._app.backend.away), close=lambda: None
+    )
+    dispatcher._polled_at = time.monotonic()
+    dispatcher._round()
+    assert dispatcher._listener is None
+    assert not settled
+    assert not dispatcher._work.closed
+
+
+def test_unknown_result_type_fails_only_its_chunk(dispatcher: Dispatcher) -> None:
+    first: Settled = []
+    second: Settled = []
+    dispatcher._sent |= {"a": chunk([[1], [2]], first), "b": chunk([[3]], second)}
+    dispatcher._take(outcome("a", [1, {"__type__": "money", "__value__": 2}]))
+    dispatcher._take(b"no json")
+    dispatcher._take(outcome("b", [3]))
+    assert list(first[0][1]) == [0, 1]
+    assert "Unsupported type" in str(first[0][1][0])
+    assert second == [([3], {})]
+
+
+def test_malformed_result_fails_only_its_chunk(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._sent["a"] = chunk([[1]], settled)
+    dispatcher._take(b'{"status": "SUCCESS", "task_id": "a", "result": 5}')
+    assert list(settled[0][1]) == [0]
+    assert not dispatcher._sent
+
+
+def test_error_before_sending_fails_the_chunk(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._app.conf.task_always_eager = True
+    dispatcher._publish(dispatcher._dispatch, chunk([[1]], settled))
+    assert isinstance(settled[0][1][0], BadInputError)
+    assert not dispatcher._sent
+
+
+@pytest.fixture
+def _many_descriptors() -> Iterator[None]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(2_048, hard), hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.usefixtures("_many_descriptors")
+def test_waiting_works_with_more_than_1024_open_files(dispatcher: Dispatcher) -> None:
+    high = fcntl.fcntl(dispatcher._wakened.fileno(), fcntl.F_DUPFD, 1_100)
+    dispatcher._pipeline = SimpleNamespace(socket=high)  # type: ignore[assignment]
+    dispatcher._waker.send(b".")
+    dispatcher._wait(10)
+    os.close(high)
+    with pytest.raises(BlockingIOError):
+        dispatcher._wakened.recv(1)
+
+
+def test_no_call_is_accepted_after_the_main_thread_exits(
+    dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not dispatcher._finished()
+    monkeypatch.setattr(threading, "main_thread", lambda: SimpleNamespace(is_alive=lambda: False))
+    assert dispatcher._finished()
+    assert dispatcher._work.closed
+
+
+def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) -> None:
+    dispatcher._app.backend.claim = lambda *_: True
+    dispatcher._sent["a"] = single_call()
+    future = dispatcher._sent["a"].future
+    future.revoke = lambda: dispatcher._revoke("a")
+    dispatcher._thread = threading.current_thread()
+    assert future.cancel()
+    assert list(dispatcher._sent) == ["a"]
+    dispatcher._polled_at = time.monotonic()
+    dispatcher._round()
+    assert not dispatcher._sent
+    assert wait([future], timeout=0).done == {future}
+
+
+def test_call_is_cancelled_if_the_worker_answers_before_the_store(
+    dispatcher: Dispatcher, caplog: pytest.LogCaptureFixture
+) -> None:
+    def revoke() -> bool:
+        error = {"exc_module": "concurrent.futures", "exc_type": "CancelledError", "traceback": ""}
+        result = {"error": error, "by": "n", "cancelled": True}
+        dispatcher._take(json.dumps({"status": "SUCCESS", "task_id": "a", "result": result}).encode())
+        return True
+
+    dispatcher._sent["a"] = call = single_call()
+    call.future.revoke = revoke
+    assert call.future.cancel()
+    assert call.future.cancelled()
+    assert wait([call.future], timeout=0).done == {call.future}
+    assert not caplog.records
+
+
+def test_call_is_not_sent_while_it_is_being_cancelled(
+    dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call, cancel = single_call(), Future.cancel
+    dispatcher._pipeline = pipeline = Mock()
+    dispatcher._makers["m:f"] = Mock()
+
+    def interrupted(future: Future[Any]) -> bool:
+        monkeypatch.setattr(Future, "cancel", cancel)
+        dispatcher._dispatch(call)
+        return cancel(future)
+
+    monkeypatch.setattr(Future, "cancel", interrupted)
+    assert call.future.cancel()
+    pipeline.send.assert_not_called()
+    assert wait([call.future], timeout=0).done == {call.future}
+
+
+def test_received_results_and_claims_are_deleted(dispatcher: Dispatcher) -> None:
+    for name in ("a", "b"):
+        dispatcher._sent[name] = single_call()
+    dispatcher._take(outcome("a", [1]))
+    cancelled = {"error": {"exc_module": "m", "exc_type": "E", "traceback": ""}, "by": "n", "cancelled": True}
+    for name in ("b", "cancelled and forgotten"):
+        meta = {"status": "SUCCESS", "task_id": name, "result": cancelled}
+        dispatcher._take(json.dumps(meta).encode())
+    dispatcher._delete_received()
+    results = {f"celery-task-meta-{name}".encode() for name in ("a", "b", "cancelled and forgotten")}
+    assert dispatcher._app.backend.deleted == [results, {"celery-taskset-meta-claim-a"}]
+
+
+def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher) -> None:
+    keys_claimed = []
+
+    def away(key: str, *_: Any) -> bool:
+        keys_claimed.append(key)
+        raise redis.exceptions.ConnectionError
+
+    dispatcher._app.backend.claim = away
+    for name in ("a", "b"):
+        dispatcher._sent[name] = chunk([[1]], [])
+        dispatcher._sent[name].future = future = CallFuture[Any]()
+        future.revoke = functools.partial(dispatcher._revoke, name)
+    dispatcher.cancel_sent()
+    assert len(keys_claimed) == 1
+
+
+def test_worker_process_expires_after_a_minute_without_results(dispatcher: Dispatcher) -> None:
+    dispatcher._processes = {"old/1": time.monotonic() - 61, "new/2": time.monotonic()}
+    dispatcher._poll()
+    assert list(dispatcher._processes) == ["new/2"]

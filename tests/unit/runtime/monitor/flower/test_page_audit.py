@@ -1,0 +1,118 @@
+"""How the actions on Flower's pages reach the audit log, on real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from harness import eventually
+from livecluster import LiveCluster
+
+from clusterkit.ops.queues import dead_letters, transport
+from clusterkit.ops.remote import session
+from clusterkit.ops.state import audit
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.contract.store_keys import AUDIT
+from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.flower.page import Page
+from clusterkit.runtime.monitor.flower.queues import QueuesPage
+from clusterkit.runtime.monitor.flower.site import Site
+from clusterkit.runtime.monitor.flower.stack import StackPage
+from clusterkit.runtime.monitor.queues import pausing
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, Selection
+
+OpenPage = Callable[[type[Page], dict[str, str]], Any]
+
+
+@pytest.fixture
+def store(live: LiveCluster) -> Iterator[Any]:
+    with session.store(live.model) as client:
+        yield client
+        client.delete(AUDIT, pauses.PREFIX + "io", pauses.PREFIX + "cpu")
+
+
+@pytest.fixture
+def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OpenPage:
+    """A function that returns a page of the administrator's Flower, for a request with some arguments."""
+    for role in ("flower", "retry"):
+        (tmp_path / role).write_text(json.dumps(live.file(role).to_json()))
+    monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
+
+    def opened(kind: type[Page], arguments: dict[str, str]) -> Any:
+        page: Any = object.__new__(kind)
+        page.site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
+        page.application = SimpleNamespace(capp=session.operator_app(live.model))
+        page.request = SimpleNamespace(headers={"Authorization": "Basic YWRtaW46"})
+        page.get_body_argument = page.get_query_argument = arguments.get
+        page.get_argument = lambda name, default, **_: arguments.get(name, default)
+        return page
+
+    return opened
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize(("queue", "outcome"), [("io", ("failed", 7)), ("cpu", ("ok", 0))])
+def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
+    live: LiveCluster,
+    open_page: OpenPage,
+    monkeypatch: pytest.MonkeyPatch,
+    queue: str,
+    outcome: tuple[str, int],
+) -> None:
+    """The only node consumes `io`. It has reported recently, but does not answer."""
+    report = counters.Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={})
+    counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
+    monkeypatch.setattr(pausing, "_REPLY_TIMEOUT", 0.1)
+    page = open_page(QueuesPage, {"do": "pause", "queue": queue, "reason": "a test"})
+    shown = asyncio.run(page._audited(asyncio.run(page.action())))
+    assert shown.startswith(f"Queue {queue} is paused.")
+    assert session.merge_page_actions(live.model) == ""
+    (entry,) = (entry for entry in audit.entries(live.model, 0) if f"queue pause {queue}" in entry.command)
+    assert (entry.outcome, entry.code) == outcome
+    assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
+
+
+def test_a_deletion_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
+    live: LiveCluster, store: Any, open_page: OpenPage
+) -> None:
+    with transport.connected(live.model) as connection:
+        connection.Producer().publish(
+            [[], {}, {}], routing_key=DEAD.queue, headers={"id": "real-id", "task": "tasks.real"}
+        )
+    ((_, letter),) = eventually(
+        lambda: list(dead_letters.read(live.model, Selection(source=DEAD), print)), what="it is queued"
+    )
+    form = {"do": "drop", "source": DEAD.name, "confirmed": "yes", "keys": f"{letter.key} gone"}
+    page = open_page(FailuresPage, form | {"names": "other-id", "task": "tasks.other"})
+    asyncio.run(page._audited(asyncio.run(page.action())))
+    assert json.loads(store.lindex(AUDIT, -1))["command"] == f"page: {DEAD.command('drop')} count=1 real-id"
+
+
+def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: LiveCluster, store: Any) -> None:
+    lines = [
+        json.dumps(audit.AuditEntry("2026-01-01T00:00:00+00:00", "admin", number, "page: many").to_json())
+        for number in range(1_200)
+    ]
+    store.rpush(AUDIT, *lines)
+    assert session.merge_page_actions(live.model) == ""
+    assert set(lines) <= set(audit.lines(live.model))
+    assert [entry.decode() for entry in store.lrange(AUDIT, 0, -1)] == lines[200:]
+
+
+@pytest.mark.parametrize(
+    ("query", "commands"), [({}, []), ({"sample": "yes"}, ["page: task stack no-such-task --seconds=10"])]
+)
+def test_sampling_a_stack_is_audited(
+    store: Any, open_page: OpenPage, query: dict[str, str], commands: list[str]
+) -> None:
+    with pytest.raises(ClusterkitError):
+        asyncio.run(open_page(StackPage, query).contents("no-such-task"))
+    assert [json.loads(line)["command"] for line in store.lrange(AUDIT, 0, -1)] == commands

@@ -1,0 +1,243 @@
+"""The history merges events in any order, distrusts producers, and stays within its limits."""
+
+from __future__ import annotations
+
+import itertools
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from recorded import event, record, run
+
+from clusterkit.runtime.monitor.history.pruning import Pruner
+from clusterkit.runtime.monitor.history.queries import Filter, History, Totals
+from clusterkit.runtime.monitor.history.tasks import STATES, Task
+from clusterkit.runtime.monitor.history.writer import Event, Writer
+
+THEN = time.time() // 3600 * 3600 - 3600
+DAY = 86_400
+MIB = 2**20
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "history.sqlite3"
+
+
+def ids(history: History, text: str = "", **conditions: Any) -> list[str]:
+    return [task.id for task in history.search(Filter(text, **conditions))]
+
+
+def attempt(node: str, published: float, at: float, end: str, **fields: Any) -> list[Event]:
+    kinds = enumerate(("received", "started", end))
+    return [event(kind, "a", at + step, hostname=node, published=published, **fields) for step, kind in kinds]
+
+
+def sent(at: float) -> list[Event]:
+    return [event("sent", "a", at, published=at)]
+
+
+def interleavings(streams: list[list[Event]]) -> Iterator[list[Event]]:
+    if not any(streams):
+        yield []
+    for index, stream in enumerate(streams):
+        if stream:
+            for rest in interleavings([*streams[:index], stream[1:], *streams[index + 1 :]]):
+                yield [stream[0], *rest]
+
+
+LIVES: dict[str, tuple[Any, ...]] = {
+    "retry": (
+        "SUCCESS",
+        attempt("x", 1, 10, "retried"),
+        sent(12),
+        attempt("x", 12, 20, "succeeded", retries=1),
+    ),
+    "slow clock": (
+        "FAILURE",
+        attempt("x", 1, 10, "retried"),
+        sent(12),
+        attempt("y", 12, 3, "failed", retries=1),
+    ),
+    "retry waits": ("RETRY", attempt("x", 1, 10, "retried"), sent(12)),
+    "redelivery": ("SUCCESS", attempt("x", 1, 10, "cancelled"), attempt("y", 1, 11, "succeeded")),
+    "killed node": ("SUCCESS", attempt("x", 1, 10, "")[:2], attempt("y", 1, 20, "succeeded")),
+    "requeue": ("REQUEUED", attempt("x", 1, 10, "rejected", requeue=True)),
+    "replay waits": ("PENDING", attempt("x", 1, 10, "failed"), sent(30)),
+    "replay": (
+        "SUCCESS",
+        attempt("x", 1, 10, "failed", retries=3),
+        sent(30),
+        attempt("y", 30, 31, "succeeded"),
+    ),
+}
+
+
+@pytest.mark.parametrize("life", LIVES)
+def test_the_state_does_not_depend_on_the_order_of_the_senders(life: str) -> None:
+    state, *streams = LIVES[life]
+    for events in interleavings([sent(1), *streams]):
+        task = Task("a")
+        for each in events:
+            task.apply(each, each["timestamp"])
+        assert task.state == state, events
+
+
+def test_a_producer_can_only_announce_a_new_task(path: Path) -> None:
+    history = record(path, run("done", THEN), [event("sent", "waits", name="shop.pay")])
+    before = history.search(Filter())
+    forged = [event("", task.id, type=kind, name="forged") for task in before for kind in STATES]
+    record(path, announced=[*forged, event("failed", "new"), {"type": "worker-online", "release": "forged"}])
+    assert history.search(Filter()) == before
+    assert not history.releases()
+
+
+def test_a_worker_corrects_what_a_producer_has_announced(path: Path) -> None:
+    claim = event("sent", "a", 9e10, published=9e10, name="forged", args="forged", eta="2999-01-01")
+    record(path, announced=[claim])
+    history = record(path, run("a", THEN))
+    assert history.task("a") == record(path.with_name("other"), run("a", THEN)).task("a")
+    assert not ids(history, "forged")
+
+
+def test_fields_of_any_type_are_harmless(path: Path) -> None:
+    fields = {*itertools.chain(*run("a", THEN)), "eta", "expires", "retries", "exception", "parent_id"}
+    values: list[object] = [None, [], {}, -1, 10**30, float("nan"), "\ud800\0", "0001-01-01T00:00+10:00"]
+    cases = enumerate(itertools.product(STATES, fields, values))
+    events = [event("", str(index), type=kind) | {field: value} for index, (kind, field, value) in cases]
+    history = record(path, [*events, *run("last", THEN)], events)
+    assert "last" in {task.id for task in history.search(Filter(), limit=-1)}
+
+
+def test_finds_tasks_by_id_words_and_fields(path: Path) -> None:
+    first = str(uuid.uuid4())
+    events = run(first, THEN, args="('ann@a.org', 'Zoë', 4711)")
+    events += run("order:7", THEN + 60, "shop.mail", "('ann@b.org', 'bo@a.org')", "KeyError('street')")
+    history = record(path, events, [event("sent", "now"), event("sent", "later", eta="2999-01-01")])
+    for text in (first, first[:8], first[:15], "ann@a.org", "ZOE 4711", "shop.pay"):
+        assert ids(history, text) == [first], text
+    for text in ("order:7", "keyerror", "'street'"):
+        assert ids(history, text) == ["order:7"], text
+    for text in ("471", '"', "* OR NOT (", "4711 street"):
+        assert not ids(history, text), text
+    assert ids(history, "ann", state="FAILURE", queue="default", name="shop.mail") == ["order:7"]
+    assert ids(history, since=THEN, until=THEN + 60) == [first]
+    assert (ids(history, state="WAITING"), ids(history, state="DELAYED")) == (["now"], ["later"])
+
+
+def test_an_address_finds_no_longer_address(path: Path) -> None:
+    wanted = ["('ann@a.org',)", "['Write to ANN@a.org.']", "('<ann@a.org>', 1)"]
+    others = ["('mary.ann@a.org',)", "('ann@a.org.uk',)", "('x+ann@a.org',)", "('jürgen@münchen.de',)"]
+    history = record(
+        path, [each for args in wanted + others for each in run(str(uuid.uuid4()), THEN, args=args)]
+    )
+
+    def arguments(text: str) -> list[str]:
+        return [task.args for task in reversed(history.search(Filter(text)))]
+
+    assert arguments("ann@a.org") == wanted
+    assert arguments("x+ann@a.org") == others[2:3]
+    assert arguments("a.org") == wanted + others[:3]
+    assert arguments("JÜRGEN@MÜNCHEN.de") == others[3:]
+
+
+def test_totals_add_up_across_transactions(path: Path) -> None:
+    for each in (*run("a", THEN), *run("b", THEN + 120, error="Boom()")):
+        history = record(path, [each])
+    assert [totals[:2] for totals in history.series(THEN, THEN + 180, 60).values()] == [
+        (1, 0),
+        (0, 0),
+        (0, 1),
+    ]
+    assert history.series(THEN, THEN + 180, 3600) == {THEN: Totals(1, 1, 0, 1, 1, 2, 2)}
+
+
+def test_marks_a_release_and_a_rollback_once_each(path: Path) -> None:
+    nodes = [("heartbeat", "r1"), ("online", "r2"), ("heartbeat", "r1"), ("online", "r2"), ("online", "r1")]
+    for at, (kind, release) in enumerate(nodes, 1):
+        history = record(path, [event("", "", at, type=f"worker-{kind}", release=release)])
+    assert history.releases() == [(1, "r1"), (2, "r2"), (5, "r1")]
+
+
+def test_a_task_that_may_have_moved_on_in_a_gap_is_uncertain(path: Path) -> None:
+    events = [*run("done", THEN), *run("ran", THEN)[:2], *run("runs", THEN + 99)[:2]]
+    history = record(
+        path, events, [event("sent", "later", THEN, eta="2999-01-01")], [(THEN + 9, THEN + 60, "")]
+    )
+    assert [task.id for task in history.search(Filter()) if task.uncertain] == ["ran"]
+
+
+def test_a_task_whose_queue_was_empty_is_not_waiting(path: Path) -> None:
+    announced = [
+        event("sent", "purged", THEN, queue="io"),
+        event("sent", "elsewhere", THEN, queue="cpu"),
+        event("sent", "later", THEN, queue="io", eta="2999-01-01"),
+        event("sent", "new", queue="io"),
+    ]
+    history = record(path, announced=announced)
+    with closing(Writer(path).database) as database:
+        Pruner(database).mark_gone(["io"], THEN + 1)
+    assert ids(history, state="WAITING") == ["new", "elsewhere"]
+    assert [task.id for task in history.search(Filter()) if task.uncertain] == ["purged"]
+    assert ids(record(path, run("purged", THEN)), state="SUCCESS") == ["purged"]
+
+
+def test_stores_no_arguments_or_results_if_they_are_turned_off(path: Path) -> None:
+    writer = Writer(path, arguments=False)
+    with closing(writer.database), writer.database:
+        writer.record(run("a", THEN, args="secret"), [event("sent", "b", kwargs="secret")])
+    assert [word in path.read_bytes() for word in (b"shop.pay", b"secret", b"'done'")] == [True, False, False]
+
+
+def test_prunes_by_age_but_keeps_a_task_that_is_not_due(path: Path) -> None:
+    old = THEN - 8 * DAY
+    history = record(
+        path, [*run("old", old), *run("new", THEN)], [event("sent", "later", old, eta="2999-01-01")]
+    )
+    with closing(Writer(path).database) as database:
+        Pruner(database).by_age(7 * DAY, 32 * MIB)
+    assert ids(history) == ["new", "later"]
+    assert history.by_name(0, time.time())["shop.pay"].succeeded == 1
+
+
+@pytest.mark.parametrize(("delayed", "is_spared"), [(600, True), (2_000, False)])
+def test_the_size_limit_spares_unfinished_tasks_unless_they_would_crowd_out_the_rest(
+    path: Path, *, delayed: int, is_spared: bool
+) -> None:
+    announced = [event("sent", f"later-{n}", THEN - 9_999 + n, eta="2999-01-01") for n in range(delayed)]
+    events = [each for n in range(2_500) for each in run(f"done-{n}", THEN + n, args="x" * 1_900)]
+    history = record(path, events, announced)
+    with closing(Writer(path).database) as database:
+        assert Pruner(database).by_size(24 * MIB)
+    assert (history.task("later-0") is not None) == is_spared
+    assert history.task(f"later-{delayed - 1}")
+    oldest = history.search(Filter(state="SUCCESS"), limit=-1)[-1]
+    assert oldest.id != "done-0"
+    assert history.coverage().pruned == oldest.updated - 1
+
+
+@pytest.mark.parametrize(
+    ("tasks", "words"),
+    [pytest.param(12_000, 50, marks=pytest.mark.component), pytest.param(300_000, 1, marks=pytest.mark.long)],
+)
+def test_the_file_stays_within_its_limit_under_steady_traffic(path: Path, tasks: int, words: int) -> None:
+    """Unique words make the index as large as the tasks. Its deleted entries must not crowd them out."""
+    writer = Writer(path)
+    pruner = Pruner(writer.database)
+    kept = []
+    with closing(writer.database):
+        for start in range(0, tasks, 300):
+            arguments = [" ".join(uuid.uuid4().hex for _ in range(words)) for _ in range(300)]
+            with writer.database:
+                writer.record(each for args in arguments for each in run(args[:32], THEN + start, args=args))
+            if pruner.by_size(32 * MIB):
+                kept.append(History(path).count(Filter(), -1))
+            assert sum(file.stat().st_size for file in path.parent.iterdir()) <= 32 * MIB
+        assert min(kept) > kept[0] / 3, kept
+        assert ids(History(path), arguments[-1][-32:]) == [arguments[-1][:32]]
+        pruner.by_size(20 * MIB)
+    assert path.stat().st_size < 4 * MIB, "a lower limit frees disk space"

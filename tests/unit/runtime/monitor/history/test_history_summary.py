@@ -1,0 +1,95 @@
+"""What the Overview page says about a recorded history."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from recorded import record, run
+
+from clusterkit.runtime.monitor.history import summary
+from clusterkit.runtime.monitor.history.queries import History
+from clusterkit.runtime.monitor.history.writer import Event
+
+HOUR = 3_600
+NOW = int(time.time()) // HOUR * HOUR
+
+
+def ended(ages: Iterable[int], **fields: str) -> list[Event]:
+    """Return the events of tasks that ended ``ages`` seconds ago."""
+    return [event for age in ages for event in run(str(uuid.uuid4()), NOW - age - 3, **fields)]
+
+
+def released(name: str, age: int) -> list[Event]:
+    return [{"type": "worker-online", "hostname": f"{name}@one", "release": name, "timestamp": NOW - age}]
+
+
+def bursts(history: History, period: str) -> list[dict[str, Any]]:
+    return [event for event in summary.read(history, period, NOW)["events"] if event["kind"] == "burst"]
+
+
+@pytest.mark.parametrize("period", summary.PERIODS)
+def test_every_period_names_the_same_start_and_release_of_a_burst(tmp_path: Path, period: str) -> None:
+    usual = ended(range(9_000, 0, -10)) + ended(range(9_000, 4_500, -600), error="usual")
+    releases = released("good", 9_000) + released("bad", 4_030) + released("fix", 3_000)
+    history = record(tmp_path / "file", releases + usual + ended(range(4_000, 3_000, -10), error="new"))
+    (burst,) = bursts(history, period)
+    assert (burst["time"], burst["until"], burst["failed"]) == (NOW - 4_000, NOW - 3_000, 100)
+    assert (burst["after"], burst["around"]) == ((NOW - 4_030, "bad"), [])
+
+
+def test_a_burst_keeps_its_times_and_release_after_its_tasks_were_retried(tmp_path: Path) -> None:
+    record(tmp_path / "file", released("default", 900) + ended([285, 279], error="down"))
+    failed = ended(range(290, 280, -1), error="down")
+    record(tmp_path / "file", released("default", 900) + released("canary", 600) + failed)
+    retried = [event for task_id in {event["uuid"] for event in failed} for event in run(task_id, NOW - 99)]
+    (burst,) = bursts(record(tmp_path / "file", retried), "hour")
+    assert (burst["time"], burst["last"], burst["after"]) == (NOW - 290, NOW - 279, (NOW - 900, "default"))
+
+
+def test_lists_bursts_separately_and_only_in_their_period(tmp_path: Path) -> None:
+    ages = [2 * HOUR, 5 * HOUR, 100 * HOUR + 7]
+    history = record(tmp_path / "file", ended([*ages * 5, 60], error="down"))
+    found = [[NOW - burst["time"] for burst in bursts(history, period)] for period in summary.PERIODS]
+    assert found == [[], ages[:2], ages]
+
+
+def test_names_a_release_in_the_first_minute_of_a_burst_as_a_suspect(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", released("new", 100) + ended([110, *[90] * 5], error="down"))
+    (burst,) = bursts(history, "hour")
+    assert (burst["after"], burst["around"]) == (None, ["new"])
+
+
+def test_charts_tell_an_idle_minute_from_an_unrecorded_one(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", ended([230, 30]), gaps=[(NOW - 120, NOW - 50, "the disk was full")])
+    found = summary.read(history, "hour", NOW)
+    assert found["charts"]["succeeded"][-5:] == [None, 1, 0, None, 1]
+    assert found["charts"]["run_max"][-5:] == [None, 2, None, None, 2]
+    assert [event["reason"] for event in found["events"]] == ["the disk was full"]
+
+
+@pytest.mark.parametrize(("chosen", "failed"), [({}, [2, 1]), ({"name": "a"}, [1]), ({"queue": "io"}, [])])
+def test_filters_apply_to_charts_and_rankings(
+    tmp_path: Path, chosen: dict[str, str], failed: list[int]
+) -> None:
+    history = record(
+        tmp_path / "file", ended([90], name="a", error="x") + ended([90, 30], name="b", error="x")
+    )
+    found = summary.read(history, "hour", NOW, **chosen)
+    assert [task["failed"] for task in found["failing"]] == failed
+    assert sum(filter(None, found["charts"]["failed"])) == found["totals"]["failed"] == sum(failed)
+
+
+def test_does_not_blame_a_canary_that_did_not_run_the_failed_tasks(tmp_path: Path) -> None:
+    releases = released("default", 900) + released("canary", 600)  # `ended` runs its tasks on `default@one`
+    (burst,) = bursts(record(tmp_path / "file", releases + ended([90] * 5, error="down")), "hour")
+    assert burst["after"] == (NOW - 900, "default")
+
+
+def test_does_not_suspect_a_rollback_in_the_first_minute_of_a_burst(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", ended([110] * 5, error="down") + released("fix", 70))
+    assert [burst["around"] for burst in bursts(history, "hour")] == [[]]
