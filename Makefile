@@ -55,13 +55,13 @@ test-long: .venv/.ready-dev ## Run all tests that CI leaves out, or a part such 
 	$(call only,TESTS SHARD)@.venv/bin/python tests/run.py $@
 
 mutants: .venv/.ready-dev ## Mutate the code that settles messages or gives a verdict, and list what the tests miss [MUTANTS=].
-	$(call only,MUTANTS)@PYTHONPATH=tests/support .venv/bin/python tests/mutants.py $(call quoted,MUTANTS)
+	$(call only,MUTANTS)@.venv/bin/python -m tests.tools.mutants $(call quoted,MUTANTS)
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS= UPSTREAM=no].
-	$(call only,TESTS UPSTREAM)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py $(call yes,UPSTREAM,--upstream)
+	$(call only,TESTS UPSTREAM)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python -m tests.tools.newest $(call yes,UPSTREAM,--upstream)
 
 bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= WORK= AGAINST= REPEATS= QUICK=no WRITE=no JSON=no].
-	$(call only,BENCH WORK AGAINST REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \
+	$(call only,BENCH WORK AGAINST REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app .venv/bin/python -m tests.benchmarks \
 	  $(call quoted,BENCH) $(addprefix --repeats ,$(call quoted,REPEATS)) \
 	  $(addprefix --work ,$(call quoted,WORK)) $(addprefix --against ,$(call quoted,AGAINST)) \
 	  $(call yes,JSON,--json) $(call yes,QUICK,--quick) $(call yes,WRITE,--write)
@@ -75,7 +75,7 @@ lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lin
 	@.venv/bin/ruff check .
 	@.venv/bin/lint-imports --no-cache --no-logo
 # In parallel: each takes one core for a minute.
-	@(cd ansible && ../.venv/bin/python ../tests/support/forked.py ../.venv/bin/ansible-lint -q) & roles=$$!; \
+	@.venv/bin/python -m tests.tools.lint_ansible & roles=$$!; \
 	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins tests; types=$$?; \
 	  .venv/bin/mypy --config-file deploy/mypy-celery.toml || types=1; \
 	  wait $$roles && exit $$types
@@ -88,14 +88,14 @@ docs: .venv/.ready-dev ## Build the documentation site into site/, or serve it o
 	$(call only,SERVE)@PATH="$$PWD/.venv/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs $(or $(call yes,SERVE,serve),build --strict)
 
 reference: .venv/.ready-dev ## Generate docs/reference/ from the code.
-	$(call only)@.venv/bin/python tests/support/reference.py
-	@.venv/bin/python tests/support/patchtable.py
-	@.venv/bin/python tests/support/surface.py
+	$(call only)@.venv/bin/python -m tests.tools.reference
+	@.venv/bin/python -m tests.tools.patchtable
+	@.venv/bin/python -m tests.tools.surface
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv
-	@.venv/bin/python tests/support/condapins.py requirements/servers.in requirements/servers.json
-	@.venv/bin/python tests/support/condapins.py
+	@.venv/bin/python -m tests.tools.condapins requirements/servers.in requirements/servers.json
+	@.venv/bin/python -m tests.tools.condapins
 
 dist: .venv/.ready ## Build the wheels, the sdist, SBOMs and checksums in dist/, and test the installation.
 	$(call only)@deploy/build-dist .venv

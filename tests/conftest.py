@@ -11,19 +11,17 @@ import tempfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-import groups
-import livecluster
-import longruns
 import pytest
-import sharedbroker
-import tiers
-from cputime import CpuTime
-from groups import INDEPENDENT
-from labcluster import MEASUREMENTS
-from progress import Progress
-from tiers import COLLECTED, LONG_TARGETS, tier_of_path
 
 from clusterkit.ops.common.resources import prepare_for_ansible
+from tests.support.clusters import livecluster
+from tests.support.lab.labcluster import MEASUREMENTS
+from tests.support.servers import sharedbroker
+from tests.support.suite import groups, longruns, tiers
+from tests.support.suite.cputime import CpuTime
+from tests.support.suite.groups import INDEPENDENT
+from tests.support.suite.progress import Progress
+from tests.support.suite.tiers import COLLECTED, LONG_TARGETS, tier_of_path
 
 prepare_for_ansible()
 

@@ -23,7 +23,7 @@ from clusterkit.ops.build import conda
 from clusterkit.ops.common.makeflags import command_line_variables
 
 ROOT = Path(__file__).resolve().parents[1]
-#: `tests/support/prometheus.py` expects Prometheus here.
+#: `tests/support/servers/prometheus.py` expects Prometheus here.
 PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1, all containers together get the CPU share of one session, and each local server is a
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
@@ -38,7 +38,7 @@ WEBLATE_BUILD_PACKAGES = (
 def main() -> None:
     """Replace this process with pytest, for the tier or for the tests that TESTS names."""
     os.chdir(ROOT)
-    sys.path.insert(0, str(ROOT / "tests" / "support"))
+    sys.path[:0] = [str(ROOT), str(ROOT / "tests/apps/modules")]
     target = sys.argv[1]
     variables = command_line_variables(os.environ.get("MAKEFLAGS", ""))
     named = shlex.split(variables.get("TESTS", ""))
@@ -94,14 +94,14 @@ def _provide(target: str, named: list[str]) -> None:
 
 
 def _names_host_tests(named: list[str]) -> bool:
-    import tiers  # noqa: PLC0415 - found only after `main` has extended the path
+    from tests.support.suite import tiers  # noqa: PLC0415 - found only after `main` has extended the path
 
     return any(tiers.tier_of_path(Path(word)) == "test-hosts" for word in named)
 
 
 def _provide_servers() -> None:
     """Download RabbitMQ and Valkey before a test waits for them. Exit if there are none."""
-    import testservers  # noqa: PLC0415 - found only after `main` has extended the path
+    from tests.support.servers import testservers  # noqa: PLC0415 - found only after `main` has extended the path
 
     try:
         testservers.programs()

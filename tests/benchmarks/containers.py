@@ -1,7 +1,7 @@
 """Compare `clusterkit-worker` with a stock Celery worker in one image: the start, and a liveness check.
 
     make cluster-up
-    PYTHONPATH=tests/support .venv/bin/python tests/benchmarks/containers.py [INVENTORY [ROUNDS]]
+    .venv/bin/python -m tests.benchmarks.containers [INVENTORY [ROUNDS]]
 
 The cluster must run on this machine. Its node `io` is stopped meanwhile. Stock Celery gets its cheapest
 setup: a classic queue and no result backend.
@@ -24,13 +24,13 @@ from pathlib import Path
 from typing import Final
 
 from celery import Celery
-from harness import ROOT, LocalCluster
 
 from clusterkit.ops.build import images, release, wheels
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from tests.support.harness import ROOT, LocalCluster
 
 IMAGE: Final = "clusterkit-bench-start"
 STOCK_QUEUE: Final = "bench-stock"

@@ -19,7 +19,6 @@ from typing import Any, Final
 import httpx
 import kombu
 from celery.events import get_exchange
-from recorded import event, run
 
 from clusterkit.runtime.contract import notices
 from tests.benchmarks.everyday import run as everyday
@@ -28,6 +27,7 @@ from tests.benchmarks.everyday.systems import KIT, OTHER, STOCK, System
 from tests.benchmarks.processes import MeasureError, cpu_seconds, mebibytes
 from tests.benchmarks.report import number
 from tests.benchmarks.soak.run import wait_until
+from tests.support.inputs.task_events import event, run
 
 NAME: Final = "history"
 #: Stock Flower keeps 100,000 tasks, and the Flower of 1.0.0rc1 10,000.

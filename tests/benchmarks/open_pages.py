@@ -1,6 +1,6 @@
 """Measure the workers' rate with and without open pages in Flower.
 
-    PYTHONPATH=tests/support .venv/bin/python -m tests.benchmarks.open_pages [TASKS]
+    .venv/bin/python -m tests.benchmarks.open_pages [TASKS]
 
 This deploys a local cluster, sends 300,000 tasks by default, and destroys the cluster at the end. It
 alternates 5 s windows. In every other one, three tabs of each page update once, as open tabs do. The rate
@@ -17,12 +17,12 @@ from pathlib import Path
 
 import httpx
 import psutil
-from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, new_cluster
 from rich.console import Console
 
 from clusterkit.ops.operations import pause
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import submit_many
+from tests.support.harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, new_cluster
 
 _say = Console().out
 

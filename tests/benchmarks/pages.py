@@ -1,6 +1,6 @@
 """Time the kit's pages in Flower beside the Failures page of an earlier commit, which read the whole queue.
 
-    PYTHONPATH=tests/support .venv/bin/python -m tests.benchmarks.pages
+    .venv/bin/python -m tests.benchmarks.pages
 
 This deploys a local cluster, with 10,000 failed tasks and a backlog of 100,000, and destroys it at the end.
 """
@@ -19,8 +19,6 @@ from pathlib import Path
 
 import httpx
 import psutil
-from harness import PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
-from ports import free_ports
 from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
@@ -29,6 +27,8 @@ from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
+from tests.support.harness import PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from tests.support.servers.ports import free_ports
 
 _BEFORE, _FAILURES, _BACKLOG, _ROUNDS = "a9dcd34a", 10_000, 100_000, 5
 _say = Console().out

@@ -17,13 +17,13 @@ from typing import Final
 import psutil
 import pytest
 import yaml
-from labcluster import LAB, LabCluster, new_lab
 
 from clusterkit.ops.build import images
 from tests.benchmarks import sizing
 from tests.benchmarks.processes import MeasureError, Watch, cpu_seconds
 from tests.benchmarks.soak.ledger import PLAIN, Ledger
 from tests.benchmarks.soak.run import APP, wait_until
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 
 NAME: Final = "replicas"
 _HOSTS: Final = (1, 3)

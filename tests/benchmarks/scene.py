@@ -21,7 +21,6 @@ import kombu
 import psutil
 from amqp.exceptions import NotFound
 from benchwork.marks import DIRECTORY, Marks
-from maketargets import MAKE
 from supervisor.xmlrpc import SupervisorTransport
 
 from clusterkit.ops.config import topology
@@ -30,6 +29,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from tests.benchmarks.processes import Measured, MeasureError, in_background, in_turn, running
+from tests.support.commands.maketargets import MAKE
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _APP: Final = Path(__file__).parent / "app"

@@ -6,11 +6,12 @@ import contextlib
 import shutil
 from collections.abc import Iterator
 
-import labapp
 import pytest
 from celery import Celery
-from harness import ENVIRONMENT, ROOT
-from labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, needs_docker, new_lab
+
+from tests.support.harness import ENVIRONMENT, ROOT
+from tests.support.lab import labapp
+from tests.support.lab.labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, needs_docker, new_lab
 
 
 @pytest.fixture(scope="package")

@@ -11,12 +11,12 @@ import sysconfig
 import amqp
 import pytest
 import redis
-from brokerpermissions import ACTS, WORKS
-from harness import ROOT, WAIT_TIMEOUT
-from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
 from clusterkit.ops.state.credentials import secrets
+from tests.support.checks.brokerpermissions import ACTS, WORKS
+from tests.support.harness import ROOT, WAIT_TIMEOUT
+from tests.support.lab.labcluster import LabCluster
 
 pytestmark = pytest.mark.gate
 #: Server -> its host group, a plaintext request, and part of the reply it would send without TLS.
@@ -57,7 +57,7 @@ def test_server_certificate_is_signed_by_the_ca_and_matches_the_address(lab: Lab
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
 def test_broken_tls_connection_does_not_affect_other_connections(lab: LabCluster, pool: str) -> None:
-    program = (ROOT / "tests/support/two_connections.py").read_text()
+    program = (ROOT / "tests/support/clients/two_connections.py").read_text()
     python = f"{lab.model.home}/releases/current/venv/bin/python"
     host = lab.model.group("workers")[0]
     if pool == "eventlet":  # no node has this pool, so the release lacks these pure Python packages

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 import httpx
 import pytest
-from harness import ROOT, WAIT_TIMEOUT, eventually
-from labcluster import LAB, LabCluster, needs_docker
-from webhook import Hook
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
+from tests.support.harness import ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LAB, LabCluster, needs_docker
+from tests.support.lab.webhook import Hook
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 NAME = f"{LAB}-alerts"

@@ -8,16 +8,17 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-import bastion
-import labapp
 import pytest
-from bastion import Operator
-from harness import ROOT, eventually
-from labcluster import LAB, new_lab
+
+from tests.support.harness import ROOT, eventually
+from tests.support.lab import bastion, labapp
+from tests.support.lab.bastion import Operator
+from tests.support.lab.labcluster import LAB, new_lab
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 BROWSE = """
-import browser, sys
+import sys
+from tests.support.clients import browser
 with browser.opened(sys.argv[1], "admin", sys.argv[2]) as page:
     page.goto("queues")
     page.get_by_role("button", name="Pause io").click()

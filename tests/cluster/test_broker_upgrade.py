@@ -16,13 +16,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import aptrepository
 import pytest
 import yaml
-from harness import MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
-from labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, new_lab
 
 from clusterkit.runtime import client
+from tests.support.harness import MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab import aptrepository
+from tests.support.lab.labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, new_lab
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * MAKE_TIMEOUT), pytest.mark.alone]
 #: The number of tasks with a one-day countdown, which stay in the brokers throughout.
@@ -91,7 +91,12 @@ def fewest_listening(lab: LabCluster, finished: threading.Event) -> int:
 def nothing_is_lost(lab: LabCluster) -> Iterator[None]:
     """Publish tasks during the block. Assert that none is lost, and that the brokers are never all down."""
     file, finished = lab.home / "client.json", threading.Event()
-    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(WAIT_TIMEOUT)]
+    steady = [
+        sys.executable,
+        str(ROOT / "tests/support/clients/steady_client.py"),
+        str(file),
+        str(WAIT_TIMEOUT),
+    ]
     with (
         client.connect(path=file, timeout=WAIT_TIMEOUT) as app,
         subprocess.Popen(steady, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,

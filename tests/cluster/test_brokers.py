@@ -9,11 +9,11 @@ import time
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
-from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
-from labcluster import MEASUREMENTS, LabCluster
-from maketargets import MAKE
 
 from clusterkit.runtime import client
+from tests.support.commands.maketargets import MAKE
+from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 
 
 def publish_during(

@@ -15,18 +15,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import labapp
 import pytest
 import yaml
-from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
-from labcluster import MEASUREMENTS, LabCluster
-from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
 
 from clusterkit.ops.operations import pause
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from tests.support.clusters.load import (
+    SOURCE,
+    Load,
+    bad_version,
+    has_started,
+    interrupt_release,
+    new_version,
+    repair,
+)
+from tests.support.harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from tests.support.lab import labapp
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 
 pytestmark = pytest.mark.long
 CANARY = {"tasks": 100, "seconds": 30}

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import checkout
 import pytest
-from harness import BIN, ROOT, WAIT_TIMEOUT
-from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
+from tests.support.commands import checkout
+from tests.support.harness import BIN, ROOT, WAIT_TIMEOUT
+from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
 pytestmark = pytest.mark.alone
 NAME = f"{LAB}-clones"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LabCluster, up_result
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import DeadLetterError
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LabCluster, up_result
 
 pytestmark = [pytest.mark.long, pytest.mark.debian14]
 BROKERS = 3

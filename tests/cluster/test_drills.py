@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from labcluster import LabCluster
+
+from tests.support.lab.labcluster import LabCluster
 
 
 @pytest.mark.parametrize("fault", [pytest.param("broker-killed", marks=pytest.mark.long), "broker-partition"])

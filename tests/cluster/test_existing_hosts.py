@@ -9,13 +9,13 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import provider
 import pytest
 import yaml
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LAB, LabCluster, new_lab
 
 from clusterkit.extras.lab import machines, ssh
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
+from tests.support.servers import provider
 
 pytestmark = pytest.mark.alone
 

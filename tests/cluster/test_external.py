@@ -11,14 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
-import labapp
 import pytest
 import redis
-import replicas
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import MEASUREMENTS, LabCluster
-from load import Load
-from replicas import Replicas
 
 from clusterkit.ops.build import images
 from clusterkit.ops.config import urls
@@ -30,6 +24,11 @@ from clusterkit.runtime import client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.clusters.load import Load
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab import labapp, replicas
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
+from tests.support.lab.replicas import Replicas
 
 #: Seconds that a long task runs: more than the grace period.
 LONG = 12

@@ -13,14 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import kubenode
-import labapp
 import pytest
-import replicas
 import yaml
-from harness import ROOT, WAIT_TIMEOUT, eventually
-from kubenode import Kubernetes
-from labcluster import LabCluster
 
 from clusterkit.extras.lab import machines
 from clusterkit.ops.build import images
@@ -28,6 +22,10 @@ from clusterkit.ops.compose.images import compose_command
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
+from tests.support.harness import ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab import kubenode, labapp, replicas
+from tests.support.lab.kubenode import Kubernetes
+from tests.support.lab.labcluster import LabCluster
 
 pytestmark = pytest.mark.long
 

@@ -6,10 +6,10 @@ import time
 
 import pytest
 from celery import Celery
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import MEASUREMENTS, LabCluster
 
 from clusterkit.runtime import client
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 
 
 def main_process(cluster: LabCluster, host: str, name: str) -> int:

@@ -9,13 +9,9 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import bastion
 import httpx
-import labapp
 import pytest
 from celery import Celery
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LabCluster
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.health import checks, metrics
@@ -23,6 +19,9 @@ from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.queues import transport
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab import bastion, labapp
+from tests.support.lab.labcluster import LabCluster
 
 
 @contextlib.contextmanager

@@ -12,14 +12,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import labapp
-import plainprocess
 import pytest
-import vaults
 from celery import Celery
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, disown, eventually
-from labcluster import MEASUREMENTS, LabCluster, up_result
-from team import Operator
 
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations.deploy import baseline
@@ -27,6 +21,12 @@ from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.runtime import client
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, disown, eventually
+from tests.support.inputs import vaults
+from tests.support.lab import labapp
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster, up_result
+from tests.support.lab.operators import Operator
+from tests.support.stock import plainprocess
 
 BROKERS = WORKERS = ("h1", "h2", "h3")
 

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ENVIRONMENT, WAIT_TIMEOUT
-from labcluster import LAB
-from maketargets import MAKE
 
 from clusterkit.extras.lab import lab, ssh
 from clusterkit.extras.lab.lab import Lab
 from clusterkit.ops.build import images
+from tests.support.commands.maketargets import MAKE
+from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT
+from tests.support.lab.labcluster import LAB
 
 ROOT = Path(__file__).resolve().parents[2]
 NAME = f"{LAB}-blank"

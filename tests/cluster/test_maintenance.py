@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT
-from labcluster import MEASUREMENTS, LabCluster
 
 from tests.cluster.test_scenario import Ledger
+from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 
 pytestmark = pytest.mark.long
 

@@ -23,9 +23,6 @@ import pytest
 from celery import Celery, chord
 from celery.exceptions import TaskRevokedError
 from celery.schedules import schedule
-from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
-from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
-from maketargets import MAKE
 from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.ops.health import checks
@@ -33,6 +30,17 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
+from tests.support.commands.maketargets import MAKE
+from tests.support.harness import (
+    ENVIRONMENT,
+    PORT_BASE,
+    ROOT,
+    WAIT_TIMEOUT,
+    LocalCluster,
+    eventually,
+    new_cluster,
+)
+from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
 pytestmark = [pytest.mark.long, pytest.mark.debian14]
 

@@ -13,9 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bastion import without_forwarding
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
-from labcluster import LAB, LabCluster, new_lab
+
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
+from tests.support.lab.bastion import without_forwarding
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 SETTINGS = "celery_app: media\napp_source: tests/apps/media\n"

@@ -7,16 +7,15 @@ import subprocess
 import uuid
 from collections.abc import Iterator
 
-import labapp
-import powercut
 import pytest
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
-from labcluster import LAB, LabCluster, new_lab
 
 from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab import labapp, powercut
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 
 FOLDER = "/opt/clusterkit/valkey/appendonlydir"
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from harness import WAIT_TIMEOUT
-from labcluster import LAB, LabCluster, new_lab
+
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 
 pytestmark = pytest.mark.alone
 

@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 import yaml
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LAB, LabCluster, new_lab
 from redbeat.decoder import RedBeatJSONEncoder
 
 from clusterkit.ops.remote import session
@@ -20,6 +18,8 @@ from clusterkit.runtime import client
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 
 APP = """\
 from celery import Celery

@@ -12,13 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import forkserver
 import pytest
-import replicas
-from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
-from labcluster import MEASUREMENTS, LabCluster
-from load import Load
-from replicas import Replicas
 
 from clusterkit.ops.build import images
 from clusterkit.ops.config.servers import Servers
@@ -26,6 +20,12 @@ from clusterkit.ops.health import rotation
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.clusters.load import Load
+from tests.support.commands import forkserver
+from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.lab import replicas
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
+from tests.support.lab.replicas import Replicas
 
 pytestmark = pytest.mark.long
 

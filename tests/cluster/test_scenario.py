@@ -19,20 +19,18 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
-import labapp
-import labimage
-import powercut
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import MEASUREMENTS, LabCluster, up_result
-from load import Execution, Load, has_started
-from team import Operator, wait_for_version
-from thief import locking_out, losing_nothing
 
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import ClusterkitError
+from tests.support.clusters.load import Execution, Load, has_started
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab import labapp, labimage, powercut
+from tests.support.lab.labcluster import MEASUREMENTS, LabCluster, up_result
+from tests.support.lab.operators import Operator, wait_for_version
+from tests.support.lab.stolen_secrets import locking_out, losing_nothing
 
 pytestmark = pytest.mark.gate
 ECHO = "tasks.probes.echo"

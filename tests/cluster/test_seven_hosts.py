@@ -9,16 +9,16 @@ from collections.abc import Iterator
 
 import pytest
 import yaml
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab, up_result
 from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
-from otlp import Collector, collecting, set_up
 
 from clusterkit.extras.lab import plan
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, new_lab, up_result
+from tests.support.servers.otlp import Collector, collecting, set_up
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 HOSTS = 7

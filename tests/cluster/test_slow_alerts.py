@@ -12,15 +12,15 @@ from collections.abc import Iterable
 from datetime import timedelta
 from pathlib import Path
 
-import prometheus
 import pytest
 import yaml
-from harness import WAIT_TIMEOUT, eventually
-from labcluster import LAB, LabCluster, new_lab
 
 from clusterkit.ops.config.alerts import LONG_WAIT
 from clusterkit.ops.health import metrics
 from clusterkit.ops.remote import session
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import LAB, LabCluster, new_lab
+from tests.support.servers import prometheus
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 SLEEP = "tasks.probes.sleep"

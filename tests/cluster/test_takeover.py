@@ -9,11 +9,11 @@ from pathlib import Path
 
 import amqp
 import pytest
-from harness import BIN, ENVIRONMENT, ROOT, eventually
-from labcluster import LabCluster
-from thief import INTRUDER, locking_out, losing_nothing
 
 from clusterkit.ops.config import urls
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, eventually
+from tests.support.lab.labcluster import LabCluster
+from tests.support.lab.stolen_secrets import INTRUDER, locking_out, losing_nothing
 
 pytestmark = pytest.mark.long
 

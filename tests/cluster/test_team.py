@@ -10,14 +10,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from harness import MAKE_TIMEOUT, WAIT_TIMEOUT, eventually
-from labapp import new_version
-from labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
-from load import Load
-from team import Operator, wait_for_version
 
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.sharing import shared
+from tests.support.clusters.load import Load
+from tests.support.harness import MAKE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.lab.labapp import new_version
+from tests.support.lab.labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
+from tests.support.lab.operators import Operator, wait_for_version
 
 pytestmark = [pytest.mark.long, pytest.mark.last]
 

@@ -7,10 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import checkout
 import pytest
-from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT
-from labcluster import LAB
+
+from tests.support.commands import checkout
+from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT
+from tests.support.lab.labcluster import LAB
 
 pytestmark = pytest.mark.alone
 END = "--- end of block ---"

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import checkout
 import pytest
-from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
-from labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 
 from clusterkit.runtime import __version__
+from tests.support.commands import checkout
+from tests.support.harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
+from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
 #: The latest release (CONTRIBUTING.md), and the last commit that has its version.
@@ -105,7 +105,12 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
     kit(f"queue pause {HELD} --reason upgrade")
     sent = old_producer(SEND)
 
-    steady = [sys.executable, str(ROOT / "tests/support/steady_client.py"), str(file), str(MAKE_TIMEOUT)]
+    steady = [
+        sys.executable,
+        str(ROOT / "tests/support/clients/steady_client.py"),
+        str(file),
+        str(MAKE_TIMEOUT),
+    ]
     with subprocess.Popen(steady, env=old, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
         try:
             assert load.stdout

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import MAKE_TIMEOUT, WAIT_TIMEOUT, disown
 
 from clusterkit.ops.build import images
 from clusterkit.ops.compose import plan
 from clusterkit.ops.inventory import loader
+from tests.support.harness import MAKE_TIMEOUT, WAIT_TIMEOUT, disown
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = ROOT / ".venv" / "bin"

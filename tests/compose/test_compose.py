@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
-from maketargets import MAKE
 
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.compose import images
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
+from tests.support.commands.maketargets import MAKE
+from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.long  # CI runs the same files in test_export.py
 

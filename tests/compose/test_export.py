@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import plainprocess
 import pytest
 import yaml
-from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
 
 from clusterkit.ops.build import images
 from clusterkit.ops.compose.images import compose_command
+from tests.support.harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.stock import plainprocess
 
 NAME = "notes-test"
 PORT_BASE = 29_050

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from harness import PORT_BASE, LocalCluster, new_cluster
-from livecluster import LiveCluster
-from postgres import Postgres, postgres
-from workers import vacated
+
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import vacated
+from tests.support.harness import PORT_BASE, LocalCluster, new_cluster
+from tests.support.servers.postgres import Postgres, postgres
 
 
 @pytest.fixture(scope="package")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from celery import Celery, chord, group
 from celery.result import GroupResult
-from harness import WAIT_TIMEOUT, eventually
 from pytest_celery import CeleryTestSetup
+
+from tests.support.harness import WAIT_TIMEOUT, eventually
 
 
 def numbered(app: Celery, count: int, seconds: float) -> GroupResult:

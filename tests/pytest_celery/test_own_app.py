@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import userproject
+
+from tests.support.commands import userproject
 
 
 @pytest.mark.long

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from celery import Celery, chord, group
-from harness import ROOT, WAIT_TIMEOUT
 from pytest_celery import CeleryTestSetup
 
 from clusterkit.ops.health import status
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import POOLS, Pool, WorkerNode
+from tests.support.harness import ROOT, WAIT_TIMEOUT
 
 TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 

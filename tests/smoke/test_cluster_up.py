@@ -12,7 +12,17 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+
+from tests.support.harness import (
+    BIN,
+    ENVIRONMENT,
+    PORT_BASE,
+    ROOT,
+    WAIT_TIMEOUT,
+    LocalCluster,
+    eventually,
+    new_cluster,
+)
 
 #: Pool -> the only queue of its worker node.
 QUEUES = {"prefork": "default", "gevent": "io", "eventlet": "cpu"}

@@ -16,14 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import forkserver
 import httpx
 import psutil
 import pytest
-import tiers
 import yaml
 from celery import Celery
-from maketargets import MAKE
 from supervisor.xmlrpc import SupervisorTransport
 
 from clusterkit.ops.health import checks
@@ -37,10 +34,15 @@ from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from tests.support.commands import forkserver
+from tests.support.commands.maketargets import MAKE
+from tests.support.suite import tiers
 
 ROOT = Path(__file__).resolve().parents[2]
+#: The apps of one module each. Workers and tests import them as top-level modules.
+APP_MODULES = ROOT / "tests/apps/modules"
 #: Variables with which Python processes lack /proc and the calls that only Linux has.
-NOT_LINUX = {"PYTHONPATH": str(ROOT / "tests/support/notlinux")}
+NOT_LINUX = {"PYTHONPATH": str(ROOT / "tests/support/commands/notlinux")}
 BIN = ROOT / ".venv" / "bin"
 #: The environment without the variables set by `make test`, which would affect nested `make` calls.
 ENVIRONMENT = {

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import processstate
 import pytest
 from kombu import pools
 from kombu.transport import memory, virtual
+
+from tests.support.suite import processstate
 
 
 def _restore_process() -> Iterator[None]:

@@ -1,4 +1,7 @@
-"""The `local_cluster` fixture, used as in an app's own tests. `support/userproject.py` runs this file."""
+"""The `local_cluster` fixture, used as in an app's own tests.
+
+`support/commands/userproject.py` runs this file.
+"""
 
 from __future__ import annotations
 

@@ -19,13 +19,13 @@ from typing import Any, Final
 import psutil
 import psycopg
 import yaml
-from ports import free_ports
-from postgres import VERSIONS, postgres
 from supervisor.xmlrpc import SupervisorTransport
 
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.benchmarks.processes import MeasureError, running
 from tests.benchmarks.scene import ROOT
+from tests.support.servers.ports import free_ports
+from tests.support.servers.postgres import VERSIONS, postgres
 
 KIT, STOCK, OTHER = "clusterkit", "stock Celery", "other checkout"
 _APP: Final = Path(__file__).parent / "app"

@@ -22,7 +22,6 @@ from typing import Any, Final
 import httpx
 import psutil
 import yaml
-from harness import BIN, ENVIRONMENT, ROOT, LocalCluster, disown
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.remote import session
@@ -36,6 +35,7 @@ from clusterkit.runtime.monitor.history.tasks import UNFINISHED
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.soak.ledger import FAILURES, Ledger, Runs
 from tests.benchmarks.soak.record import Record, Sample, Step
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, LocalCluster, disown
 
 NAME: Final = "soak"
 APP: Final = Path(__file__).parent / "app"

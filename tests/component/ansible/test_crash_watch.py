@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import eventually, new_cluster
 
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.crashes import CrashWatch
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.playbook import AppStartError, Outcome, Task
+from tests.support.harness import eventually, new_cluster
 
 
 def test_reports_the_exit_of_a_node_that_has_not_answered(

@@ -8,9 +8,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from harness import BIN, ENVIRONMENT, ROOT
-
 from clusterkit.ops.inventory import loader
+from tests.support.harness import BIN, ENVIRONMENT, ROOT
 
 
 def test_a_teams_playbook_runs_on_the_hosts_and_groups_of_an_inventory(tmp_path: Path) -> None:

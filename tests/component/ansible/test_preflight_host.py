@@ -16,7 +16,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ports import free_ports
+
+from tests.support.servers.ports import free_ports
 
 preflight_host = importlib.import_module("preflight_host")
 

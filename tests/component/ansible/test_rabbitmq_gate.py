@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokerapi import ALL, H1, H2, H3, H4, Broker, quorum, write_grow
-from livecluster import LiveCluster
+
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.fakes.brokerapi import ALL, H1, H2, H3, H4, Broker, quorum, write_grow
 
 Call = Callable[..., dict[str, Any]]
 

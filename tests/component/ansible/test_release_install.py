@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import cutdisk
 import pytest
-from harness import ROOT
 
 from clusterkit.ops.build import interpreter
 from clusterkit.ops.build.helpers import environment as helpers_of
+from tests.support.harness import ROOT
+from tests.support.servers import cutdisk
 
 #: Replaces the kit's runtime, which would need Celery. It imports the app and prints a manifest.
 MANIFEST = "import sys\n__import__(sys.argv[1])\nprint('{\"tasks\": {}}')\n"

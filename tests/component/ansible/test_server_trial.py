@@ -9,8 +9,9 @@ from typing import Any
 
 import psutil
 import pytest
-import testservers
-from harness import eventually
+
+from tests.support.harness import eventually
+from tests.support.servers import testservers
 
 Call = Callable[..., dict[str, Any]]
 DEPLOYED = "appendonly yes\n\n# Own.\nhz 20\n"

@@ -15,14 +15,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import nasty
 import psutil
 import pytest
 from ansible.module_utils.clusterkit_programs import Layout
 from ansible.module_utils.clusterkit_supervisor import Supervisor
-from harness import eventually
 
 from clusterkit.runtime.release.environment import VARIABLE, packed
+from tests.support.harness import eventually
+from tests.support.inputs import special_characters
 
 Call = Callable[..., dict[str, Any]]
 
@@ -296,10 +296,10 @@ def test_app_environment_variables_reach_the_process_unchanged(supervised: Call,
     seen = home / "seen"
     record = f"/bin/sh -c 'env -0 >{seen}.part && mv {seen}.part {seen} && exec sleep 1000'"
     command = f"{sys.executable} -I -m clusterkit.runtime._deploy.environment {record}"
-    supervised([service("a", command, secret_environment={VARIABLE: packed(nasty.values())})])
+    supervised([service("a", command, secret_environment={VARIABLE: packed(special_characters.values())})])
     wait_for(seen.exists, "it has seen them")
     assert set(seen.read_bytes().decode().split("\0")) >= {
-        f"{name}={value}" for name, value in nasty.values().items()
+        f"{name}={value}" for name, value in special_characters.values().items()
     }
 
 

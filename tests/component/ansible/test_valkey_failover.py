@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import resultstore
-import roles
-from resultstore import ADDRESSES, PASSWORD, error_count, wait_until
+
+from tests.support.playbooks import roles
+from tests.support.servers import resultstore
+from tests.support.servers.resultstore import ADDRESSES, PASSWORD, error_count, wait_until
 
 
 def test_the_master_does_not_move_to_a_replica_that_never_synchronized(

@@ -12,9 +12,6 @@ from typing import Any
 
 import pytest
 import redis
-import resultstore
-from ports import free_ports
-from resultstore import ADDRESSES, PASSWORD, wait_until
 
 from clusterkit.ops.config import result_acl
 from clusterkit.ops.config.roles import shapes
@@ -22,6 +19,9 @@ from clusterkit.ops.health import store_problems
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.remote.playbook import Outcome, Task
+from tests.support.servers import resultstore
+from tests.support.servers.ports import free_ports
+from tests.support.servers.resultstore import ADDRESSES, PASSWORD, wait_until
 
 #: More zeros than a block, as after a large write.
 UNWRITTEN = bytes(5_000)

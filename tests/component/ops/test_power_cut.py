@@ -9,9 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import cutdisk
 import pytest
-import recorded
 
 from clusterkit.ops.build import wheels
 from clusterkit.ops.queues import files
@@ -19,6 +17,8 @@ from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.state.credentials import vault
 from clusterkit.ops.state.sharing.host_agent import Agent
 from clusterkit.runtime.monitor.history.writer import Writer
+from tests.support.inputs import task_events
+from tests.support.servers import cutdisk
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_the_history_keeps_each_committed_event(disk: cutdisk.Disk) -> None:
     path = disk.path / "history"
     writer = Writer(path)
     with writer.database:
-        writer.record(recorded.run("one", time.time()))
+        writer.record(task_events.run("one", time.time()))
     disk.cut(then=writer.database.close)
     with closing(Writer(path).database) as database:
         assert database.execute("SELECT count(*) FROM tasks").fetchall() == [(1,)]

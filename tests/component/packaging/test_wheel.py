@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pexpect
 import pytest
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
 from clusterkit.runtime import __version__
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
 FOLDERS = ("ansible", "compose", "deploy/clusterkit/runtime", "docs", "requirements")
 

@@ -13,10 +13,10 @@ import redis
 from celery import Celery
 from celery.app.defaults import SETTING_KEYS
 from celery.beat import PersistentScheduler, Service
-from resultstore import program, wait_until
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.bulk import submit_many
+from tests.support.servers.resultstore import program, wait_until
 
 
 @pytest.fixture(autouse=True)

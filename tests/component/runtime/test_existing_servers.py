@@ -11,13 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import provider
 import pytest
 from celery import Celery, states
-from harness import WAIT_TIMEOUT, eventually
-from livecluster import LiveCluster
-from relay import Relay
-from resultstore import cluster_file, error_count
 
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
@@ -27,6 +22,11 @@ from clusterkit.runtime.core.publish import producer as publish
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.connection import NotConfirmedError
 from clusterkit.runtime.errors import MessageTooLargeError
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.servers import provider
+from tests.support.servers.freezing_proxy import Relay
+from tests.support.servers.resultstore import cluster_file, error_count
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import userproject
+from tests.support.commands import userproject
 
 
 def test_examples_and_task_queue_tests_pass(tmp_path: Path) -> None:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import livecluster
-from livecluster import LiveCluster
-
 from clusterkit.ops.remote import session
+from tests.support.clusters import livecluster
+from tests.support.clusters.livecluster import LiveCluster
 
 
 def test_clusters_share_only_the_broker_and_leave_nothing_behind(live: LiveCluster, tmp_path: Path) -> None:

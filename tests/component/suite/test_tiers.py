@@ -9,10 +9,11 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-import longruns
 import pytest
-from harness import ROOT
-from tiers import COLLECTED, GATE, TIERS, select
+
+from tests.support.harness import ROOT
+from tests.support.suite import longruns
+from tests.support.suite.tiers import COLLECTED, GATE, TIERS, select
 
 
 def test_every_test_is_in_exactly_one_tier(pytestconfig: pytest.Config) -> None:
@@ -43,7 +44,8 @@ def test_the_list_of_long_runs_has_every_file_with_long_tests_and_no_other(
 
 
 CONFTEST = """
-import longruns, pytest, tiers
+import pytest
+from tests.support.suite import longruns, tiers
 def pytest_configure(config):
     config.pluginmanager.register(longruns.Recorder(config.rootpath / "table.md", *{arguments}))
 @pytest.hookimpl(tryfirst=True)
@@ -66,7 +68,7 @@ def run_long(
     (root / "conftest.py").write_text(CONFTEST.format(arguments=("test-release", commit, shard)))
     for name, body in bodies.items():
         (root / f"tests/unit/test_{name}.py").write_text(LONG_TESTS.format(body=body))
-    variables = {"PYTHONPATH": str(ROOT / "tests/support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    variables = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-B", "-m", "pytest", "--verbose", f"--rootdir={root}", *options]
     done = subprocess.run(
         command, cwd=root, env=os.environ | variables, capture_output=True, text=True, check=False

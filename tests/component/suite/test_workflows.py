@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import actionlint
 import pytest
 import yaml
-from harness import ROOT
+
+from tests.support.checks import actionlint
+from tests.support.harness import ROOT
 
 WORKFLOWS = ROOT / ".github" / "workflows"
 

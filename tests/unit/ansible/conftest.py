@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import roles
-from brokerapi import ALL, H1, Broker
+
+from tests.support.fakes.brokerapi import ALL, H1, Broker
+from tests.support.playbooks import roles
 
 Call = Callable[..., dict[str, Any]]
 

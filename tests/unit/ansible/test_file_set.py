@@ -9,9 +9,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import cutdisk
 import pytest
 from ansible.module_utils import clusterkit_files
+
+from tests.support.servers import cutdisk
 
 Call = Callable[..., dict[str, Any]]
 

@@ -9,8 +9,9 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-from harness import eventually
-from sharedbroker import SharedBroker
+
+from tests.support.harness import eventually
+from tests.support.servers.sharedbroker import SharedBroker
 
 FILE = Path(__file__).parents[3] / "ansible" / "roles" / "rabbitmq" / "files" / "heal.py"
 

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokerapi import ALL, H1, H2, H3, Broker, quorum, write_grow
+
+from tests.support.fakes.brokerapi import ALL, H1, H2, H3, Broker, quorum, write_grow
 
 Call = Callable[..., dict[str, Any]]
 

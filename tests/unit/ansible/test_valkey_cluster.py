@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import vaults
 
 from clusterkit.ops.state.credentials import pki
+from tests.support.inputs import vaults
 
 Call = Callable[..., dict[str, Any]]
 

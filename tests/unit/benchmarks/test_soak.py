@@ -6,13 +6,13 @@ import shutil
 from pathlib import Path
 
 import pytest
-import resultstore
 
 from tests.benchmarks import sizing
 from tests.benchmarks.soak import report
 from tests.benchmarks.soak.app.soakapp import RECORD, result_of
 from tests.benchmarks.soak.ledger import FAILURES, PLAIN, Batch, Ledger, Runs
 from tests.benchmarks.soak.record import Record, Sample, Step
+from tests.support.servers import resultstore
 
 
 def test_a_repeated_run_does_not_hide_a_lost_task(tmp_path: Path) -> None:

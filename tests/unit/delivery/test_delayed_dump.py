@@ -10,12 +10,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from livecluster import LiveCluster
 
 from clusterkit.ops.queues import dump, files, shovel
 from clusterkit.ops.queues.transport import Message, Publisher, connected
 from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+from tests.support.clusters.livecluster import LiveCluster
 
 #: Task id -> its queue, its delay in seconds and its delay queue. The last task has no `eta` header.
 TASKS = {"soon": ("cpu", 3_600, 11), "late": ("io", 100_000, 16), "plain": ("io", 50_000, 15)}

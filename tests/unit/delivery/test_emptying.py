@@ -8,13 +8,13 @@ from typing import Any
 
 import amqp
 import pytest
-from harness import eventually
-from livecluster import LiveCluster
 
 from clusterkit.ops.queues import removal, shovel
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote.management import Broker, Queue
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, WaitTimeoutError
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import eventually
 
 #: Each message expires at once, and the queue holds it for a dead-letter queue that does not exist.
 HOLDING = {

@@ -21,10 +21,6 @@ from unittest import mock
 import pytest
 from amqp import ChannelError
 from celery.worker import state
-from faults import OF_A_PUBLISH, Faults, of
-from harness import WAIT_TIMEOUT, eventually
-from livecluster import LiveCluster
-from movers import BODY, DEATH, DELAY, DELAYED, OF_NEXT_RELEASE, OLD, OTHER, QUEUE, WAYS, Commands, Worker
 
 from clusterkit.extras.imports import importing
 from clusterkit.ops.queues import dead_letters, dump, files, shovel
@@ -38,6 +34,22 @@ from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
 from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.worker.settle import deferral, failed_tasks, republish
+from tests.support.checks.message_moves import (
+    BODY,
+    DEATH,
+    DELAY,
+    DELAYED,
+    OF_NEXT_RELEASE,
+    OLD,
+    OTHER,
+    QUEUE,
+    WAYS,
+    Commands,
+    Worker,
+)
+from tests.support.clusters.faults import OF_A_PUBLISH, Faults, of
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
 
 MOVED = ["confirm", "ack"]
 TIMEOUTS = (

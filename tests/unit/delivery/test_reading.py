@@ -10,12 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import amqp
-import oldbroker
 import pytest
 from celery import Celery
-from harness import WAIT_TIMEOUT, eventually
-from livecluster import LiveCluster
-from oldbroker import OldBroker
 
 from clusterkit.ops.queues import dead_letters, sources
 from clusterkit.ops.queues.server_url import ServerUrl
@@ -26,6 +22,10 @@ from clusterkit.runtime.monitor.exporter import Broker
 from clusterkit.runtime.monitor.flower.failure_index import INDEXES, Index
 from clusterkit.runtime.monitor.flower.failures import FailuresPage
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, Selection, Source
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.servers import oldbroker
+from tests.support.servers.oldbroker import OldBroker
 
 LIMIT = 3
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": LIMIT}

@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import pytest
-from ports import free_ports
-from statehosts import StateHosts
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.config import cluster_files
@@ -15,6 +13,8 @@ from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import reachability
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import host_ssh, shared
+from tests.support.fakes.statehosts import StateHosts
+from tests.support.servers.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

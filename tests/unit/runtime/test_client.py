@@ -18,8 +18,6 @@ import pytest
 import redis.exceptions
 from celery import Celery, uuid
 from celery.result import AsyncResult, GroupResult
-from harness import WAIT_TIMEOUT
-from resultstore import Store, cluster_file, running
 
 from clusterkit.runtime import client
 from clusterkit.runtime.configuration import protect
@@ -31,6 +29,8 @@ from clusterkit.runtime.errors import (
     TaskFailedError,
     WaitTimeoutError,
 )
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.servers.resultstore import Store, cluster_file, running
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from surface import MODULES
 
 import clusterkit.runtime
 from clusterkit.runtime import errors
+from tests.tools.surface import MODULES
 
 ROOT = Path(__file__).parents[3]
 

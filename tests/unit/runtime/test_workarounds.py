@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from pkgutil import resolve_name
 
-import patchtable
 import pytest
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.errors import ClusterkitError
+from tests.tools import patchtable
 
 ROOT = Path(__file__).parents[3]
 RUNTIME = ROOT / "deploy" / "clusterkit" / "runtime"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import subprocess
 
-import harness
 import psutil
 import pytest
-from harness import eventually
+
+from tests.support import harness
+from tests.support.harness import eventually
 
 
 def test_a_wait_ends_when_the_process_that_it_needs_has_exited() -> None:

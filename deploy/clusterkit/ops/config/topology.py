@@ -100,7 +100,7 @@ class Permissions:
 def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
     """Return the least-privilege permissions of every broker user.
 
-    tests/integration/test_permissions.py tests allowed and denied operations against a real broker.
+    tests/integration/servers/test_permissions.py tests allowed and denied operations against a real broker.
     """
     built_in = (
         Permissions(

@@ -4,7 +4,7 @@ from typing import Final
 
 #: The Celery versions for which the patches in `compat` and clusterkit's worker were written and tested.
 TESTED: Final = ((5, 5), (5, 6), (5, 7))
-#: The oldest and the newest tested series of Celery's libraries (tests/integration/test_versions.py).
+#: The oldest and the newest tested series of Celery's libraries (tests/integration/stock/test_versions.py).
 TESTED_LIBRARIES: Final = {"kombu": ((5, 5), (5, 7)), "billiard": ((4, 2), (4, 3)), "amqp": ((5, 1), (5, 4))}
 
 

@@ -9,7 +9,6 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from ports import free_ports
 
 from clusterkit.ops.build import conda, interpreter, python_version, release, relocate, wheelhouse
 from clusterkit.ops.build.python_version import Wanted
@@ -17,6 +16,7 @@ from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
 from tests.component.ops.build.test_release import cluster
 from tests.component.ops.build.test_wheelhouse import wheel
+from tests.support.servers.ports import free_ports
 
 OWN = own_target()
 OTHER = "3.13" if OWN.python == "3.12" else "3.12"

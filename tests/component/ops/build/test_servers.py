@@ -20,8 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from harness import eventually
-from ports import free_ports
 from rich.console import Console
 
 from clusterkit.ops.build import conda, servers
@@ -31,6 +29,8 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import host_requirements
 from clusterkit.ops.operations.broker import brokers
 from clusterkit.ops.state.records.servers import SYSTEM_PATHS
+from tests.support.harness import eventually
+from tests.support.servers.ports import free_ports
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 
 import pytest
-from ports import free_ports
 
 from clusterkit.ops.build import tools
 from clusterkit.ops.common.errors import ReleaseError
+from tests.support.servers.ports import free_ports
 
 
 def test_a_failing_tool_shows_its_last_lines() -> None:

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from harness import ENVIRONMENT, ROOT
-from maketargets import MAKE
 
 from clusterkit.entry import make
 from clusterkit.entry.main import parser
 from clusterkit.ops.cli import options
 from clusterkit.ops.inventory.loader import load
+from tests.support.commands.maketargets import MAKE
+from tests.support.harness import ENVIRONMENT, ROOT
 
 #: These files explain the make aliases.
 ALIASES = {

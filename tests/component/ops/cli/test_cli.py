@@ -7,12 +7,12 @@ import re
 import subprocess
 import sys
 
-import forkserver
 import pytest
-from harness import BIN, ENVIRONMENT, ROOT
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app, parser
+from tests.support.commands import forkserver
+from tests.support.harness import BIN, ENVIRONMENT, ROOT
 
 
 def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:

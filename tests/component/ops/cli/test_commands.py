@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import vaults
 from typer.testing import CliRunner, Result
 
 from clusterkit.entry.main import app
@@ -31,6 +30,7 @@ from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE, Vault
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter
 from clusterkit.runtime.monitor.queues.replay import Replayed
+from tests.support.inputs import vaults
 from tests.unit.ops.conftest import Inventory
 
 Call = Callable[..., Result]

@@ -13,11 +13,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from maketargets import MAKE
-from reference import ROOT
 
 from clusterkit.entry import make
 from clusterkit.runtime.errors import BadInputError
+from tests.support.commands.maketargets import MAKE
+from tests.tools.reference import ROOT
 
 #: Replaces .venv/bin/python and prints its arguments and environment. The tests then call `make.run` in
 #: their own process, which avoids importing the commands for each case.

@@ -6,18 +6,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import nodeclient
 import pytest
-import stockcelery
-import vaults
 from celery.backends import base
-from resultstore import ADDRESSES, Store, cluster_file, wait_until
 
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import SENT
+from tests.support.clients import nodeclient
+from tests.support.inputs import vaults
+from tests.support.servers.resultstore import ADDRESSES, Store, cluster_file, wait_until
+from tests.support.stock import stockcelery
 
 READ = """
 from celery import Celery

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from harness import eventually
 
 from clusterkit.ops.dev import launcher
 from clusterkit.ops.dev.deployed import Service, service
@@ -19,6 +18,7 @@ from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.state import dev_session, lock
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
 from clusterkit.runtime.release.environment import packed
+from tests.support.harness import eventually
 from tests.unit.ops.conftest import Inventory
 
 OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}

@@ -11,10 +11,7 @@ from typing import Any
 
 import amqp
 import pytest
-from harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
 from kombu import Connection
-from livecluster import LiveCluster
-from workers import ENTRY
 
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health import facts
@@ -24,6 +21,9 @@ from clusterkit.ops.queues import removal
 from clusterkit.ops.remote import management
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import ENTRY
+from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
 
 #: RabbitMQ truncates a log after 4,096 entries at the earliest.
 MESSAGES = 10_000

@@ -1,6 +1,7 @@
 """The checks of the broker and the result store, on clusterkit's own servers.
 
-integration/test_preflight_of_providers.py has the same faults on existing servers, with restricted logins.
+integration/servers/test_preflight_of_providers.py has the same faults on existing servers, with restricted
+logins.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 import pytest
-from harness import WAIT_TIMEOUT
-from livecluster import LiveCluster
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import topology
@@ -26,6 +25,8 @@ from clusterkit.ops.health.preflight.report import Check
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT
 
 MONTH = 28 * 86_400_000
 EXPIRES = {"pattern": ".*", "definition": {"expires": MONTH}}

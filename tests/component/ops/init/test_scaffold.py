@@ -9,7 +9,6 @@ import sys
 import zipfile
 from pathlib import Path
 
-import actionlint
 import pytest
 import yaml
 from typer.testing import CliRunner
@@ -24,6 +23,7 @@ from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.runtime.errors import BadInputError
+from tests.support.checks import actionlint
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP, QUEUES
 from tests.unit.ops.inventory.test_schema import errors

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 from celery import Celery
-from harness import WAIT_TIMEOUT
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app
@@ -35,7 +34,8 @@ from clusterkit.ops.state.sharing import quorum
 from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
-from tests.component.ops.state.test_keystore import clone, read
+from tests.component.ops.state.credentials.test_keystore import clone, read
+from tests.support.harness import WAIT_TIMEOUT
 from tests.unit.ops.conftest import HOSTS, SETTINGS
 
 if TYPE_CHECKING:

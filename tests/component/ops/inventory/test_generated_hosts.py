@@ -8,9 +8,9 @@ import subprocess
 from typing import TYPE_CHECKING
 
 import yaml
-from harness import BIN, ROOT
 
 from clusterkit.ops.inventory.model import GROUPS
+from tests.support.harness import BIN, ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path

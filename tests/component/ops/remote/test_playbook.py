@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 import yaml
-from harness import NOT_LINUX, WAIT_TIMEOUT, eventually
 from rich.console import Console
-from statehosts import PREAMBLE
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
@@ -27,6 +25,8 @@ from clusterkit.ops.remote import orphans, playbook, stopping
 from clusterkit.ops.state import lock
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.release.environment import packed
+from tests.support.fakes.statehosts import PREAMBLE
+from tests.support.harness import NOT_LINUX, WAIT_TIMEOUT, eventually
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -11,7 +11,7 @@ import pytest
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.records.releases import Record
-from tests.component.ops.state.test_shared import changing
+from tests.component.ops.state.sharing.test_shared import changing
 from tests.unit.ops.conftest import HOSTS, SETTINGS, Inventory
 
 WITH_H4 = HOSTS.replace("workers: {hosts: {", "workers: {hosts: {h4: , ")

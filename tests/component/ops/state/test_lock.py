@@ -11,12 +11,12 @@ import sys
 from typing import TYPE_CHECKING
 
 import pytest
-from harness import eventually
-from statehosts import PREAMBLE
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.state import audit, lock
 from clusterkit.runtime.errors import InterruptedByUserError
+from tests.support.fakes.statehosts import PREAMBLE
+from tests.support.harness import eventually
 
 if TYPE_CHECKING:
     from pathlib import Path

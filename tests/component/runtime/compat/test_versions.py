@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 import pytest
-from harness import ROOT
 
 from clusterkit.runtime.compat import versions
+from tests.support.harness import ROOT
 
 FUTURE = """
 import celery, celery.app.defaults, celery.canvas, kombu

@@ -13,13 +13,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import recorded
 import redis.exceptions
 from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
-from harness import WAIT_TIMEOUT
-from resultstore import Store, running, unwritable, wait_until
 
 from clusterkit.ops.cli.tasks import task as command
 from clusterkit.runtime.compat.amqp.delays import delayed_key
@@ -33,6 +30,9 @@ from clusterkit.runtime.monitor.flower.api import flower_fields
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import Results
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.inputs import task_events
+from tests.support.servers.resultstore import Store, running, unwritable, wait_until
 
 Json = dict[str, Any]
 
@@ -445,11 +445,11 @@ def test_an_apps_own_id_that_looks_shortened_is_whole_once_it_has_a_record(store
 
 
 NOW = time.time()
-DELAYED = [recorded.event("sent", "", NOW, name="add", eta=NOW + 86_400)]
-WAITING = [recorded.event("sent", "", NOW - 100, name="add")]
+DELAYED = [task_events.event("sent", "", NOW, name="add", eta=NOW + 86_400)]
+WAITING = [task_events.event("sent", "", NOW - 100, name="add")]
 RETRYING = [
-    *recorded.run("", NOW - 100)[:2],
-    recorded.event("retried", "", NOW - 90, exception="OSError()", due=NOW + 86_400),
+    *task_events.run("", NOW - 100)[:2],
+    task_events.event("retried", "", NOW - 90, exception="OSError()", due=NOW + 86_400),
 ]
 
 
@@ -458,7 +458,7 @@ def reported(folder: Path, events: list[Json], *, has_gap: bool = False) -> tupl
     task_id = str(uuid.uuid4())
     gaps = [(NOW - 60, NOW - 50, "a test")] if has_gap else []
     own = [event | {"uuid": task_id} for event in events]
-    task = recorded.record(folder / "history", own, gaps=gaps).task(task_id)
+    task = task_events.record(folder / "history", own, gaps=gaps).task(task_id)
     assert task
     return task_id, flower_fields(task) | {"attempts": task.attempts}
 
@@ -476,8 +476,8 @@ def reported(folder: Path, events: list[Json], *, has_gap: bool = False) -> tupl
         (WAITING, "gap, result", "SUCCESS"),
         (RETRYING[:2], "gap", "UNKNOWN"),
         (RETRYING[:2], "revoke", "STARTED"),
-        (recorded.run("", NOW - 100), "revoke", "SUCCESS"),
-        ([*recorded.run("", NOW - 200, error="OSError()"), *WAITING], "", "WAITING"),
+        (task_events.run("", NOW - 100), "revoke", "SUCCESS"),
+        ([*task_events.run("", NOW - 200, error="OSError()"), *WAITING], "", "WAITING"),
     ],
 )
 def test_the_list_and_the_page_show_the_same_state(
@@ -494,7 +494,7 @@ def test_the_list_and_the_page_show_the_same_state(
 
 
 def test_the_history_has_the_attempts_after_the_stores_records_expired(store: Store, tmp_path: Path) -> None:
-    again = recorded.run("", NOW - 50)
+    again = task_events.run("", NOW - 50)
     again[0]["retries"] = 1
     again[-1]["runtime"] = 2.1
     task = describe(store, *reported(tmp_path, [*RETRYING, *again]))

@@ -12,11 +12,11 @@ from typing import Any
 
 import psutil
 import pytest
-from harness import eventually
-from nasty import values
 
 from clusterkit.runtime.release.environment import file_value
 from clusterkit.runtime.release.hook import TIMED_OUT, CommandResult, HookOrder
+from tests.support.harness import eventually
+from tests.support.inputs.special_characters import values
 
 MODULE = ["-I", "-m", "clusterkit.runtime._deploy.hook"]
 PROGRAM = [sys.executable, *MODULE]

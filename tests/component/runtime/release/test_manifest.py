@@ -17,8 +17,6 @@ from asgiref.sync import async_to_sync
 from celery import Celery, Task, _state, bootsteps, signals
 from celery.worker.control import Panel
 from celery.worker.request import Request
-from findingsof import subjects
-from harness import ROOT
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -30,6 +28,8 @@ from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.config.celery_settings import NO_LOSS
 from clusterkit.runtime.release.checks.report import Report
 from clusterkit.runtime.release.manifest import DEFAULT, manifest
+from tests.support.checks.app_findings import subjects
+from tests.support.harness import ROOT
 
 # Apps still set these attributes of tasks, which Celery 5.7 deprecates, so the manifest must read them.
 pytestmark = pytest.mark.filterwarnings(r"ignore:\s*The '(queue|priority)' task attribute is deprecated")

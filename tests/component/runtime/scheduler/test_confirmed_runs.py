@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import Any
 
 import amqp
-import faults
 import pytest
-from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
-from livecluster import LiveCluster
-from workers import ENTRY
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.schedule_keys import LOCK, REPORT, ROWS
 from clusterkit.runtime.core.store.connection import store_client
+from tests.support.clusters import faults
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import ENTRY
+from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 
 LIVE = {"queues": {"default": {}, "cpu": {"max_length": 1}, "io": {}}}
 BOTH = ["redbeat", "django"]
@@ -47,7 +47,7 @@ def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ]
     install = ["pip", "install", "--quiet", "--no-deps", "--target", str(folder), *packages]
     subprocess.run([sys.executable, "-m", *install], check=True)
-    shutil.copy(ROOT / "tests/support/scheduleapp.py", folder)
+    shutil.copy(ROOT / "tests/apps/modules/scheduleapp.py", folder)
     (folder / "clock").write_text("0")
     variables = ENVIRONMENT | {"DATABASE": "db", "ENTRIES": "once", "STOP_TIMEOUT": "1"}
     subprocess.run([sys.executable, "scheduleapp.py"], cwd=folder, env=variables, check=True)

@@ -21,14 +21,14 @@ from celery import Celery
 from celery.apps.beat import Beat
 from celery.beat import Service
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
-from harness import eventually
 from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
-from resultstore import program
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.scheduler import app_scheduler
 from clusterkit.runtime.scheduler.scheduler import Scheduler, scheduler_of
+from tests.support.harness import eventually
+from tests.support.servers.resultstore import program
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 

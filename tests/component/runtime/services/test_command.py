@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ROOT, eventually
 
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.loader import load
@@ -21,6 +20,7 @@ from clusterkit.runtime import contract
 from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.util import capacity
+from tests.support.harness import ROOT, eventually
 
 CLUSTER = load("local", ROOT).model_copy(update={"celery_app": "shop:app"})
 FILE = ClusterFile(

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from harness import WAIT_TIMEOUT
+
+from tests.support.harness import WAIT_TIMEOUT
 
 #: Sends frames that need many writes each, and reads their echoes, until 200 heartbeats have returned too.
 CLIENT = r"""

@@ -14,10 +14,6 @@ import pytest
 from celery import Celery, signals
 from celery.concurrency import solo
 from celery.events.dispatcher import EventDispatcher
-from fuzz import Fuzzed
-from harness import WAIT_TIMEOUT
-from steppedworker import Start, Worker
-from workernode import Node
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.counters import counters
@@ -25,6 +21,10 @@ from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.store import history, rejections
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.lifecycle import Request
+from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.fakes.workernode import Node
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.inputs.malformed_messages import Fuzzed
 
 
 class OwnRequest(celery.worker.request.Request):

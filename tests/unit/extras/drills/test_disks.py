@@ -7,11 +7,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from harness import ROOT
 
 from clusterkit.extras.drills import disks
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
+from tests.support.harness import ROOT
 
 
 @pytest.fixture

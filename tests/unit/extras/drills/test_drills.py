@@ -12,7 +12,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
-from harness import ROOT
 from rich.console import Console
 from typer.testing import CliRunner
 
@@ -30,6 +29,7 @@ from clusterkit.ops.common.signals import signals_interrupt
 from clusterkit.ops.config.topology import definitions
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.errors import BadInputError
+from tests.support.harness import ROOT
 from tests.unit.ops.config.test_topology import SECRETS
 
 if TYPE_CHECKING:

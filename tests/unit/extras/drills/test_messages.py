@@ -9,12 +9,12 @@ import pytest
 from celery import Celery
 from celery.concurrency import solo
 from celery.worker.consumer import Consumer
-from fuzz import Fuzzed
-from workernode import Node
 
 from clusterkit.extras.drills.malformed import KINDS, content
 from clusterkit.runtime.core.builtin.drill import DRILL
 from clusterkit.runtime.worker.receive.validation import MalformedTaskError, check
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
 
 
 @pytest.fixture

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 
-import reference
-
 import clusterkit.runtime.errors as runtime
 from clusterkit.ops.cli.main import EXIT_CODES
 from clusterkit.ops.common import errors as ops
 from clusterkit.runtime.errors import ClusterkitError
+from tests.tools import reference
 
 
 def kinds() -> list[type[ClusterkitError]]:

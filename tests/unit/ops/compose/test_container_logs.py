@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ROOT
 from typer.testing import CliRunner, Result
 
 from clusterkit.entry.main import app
@@ -21,6 +20,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote.playbook import Task
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from tests.support.harness import ROOT
 
 CONTAINERS = [
     {"Id": name, "Config": {"Labels": {"com.docker.compose.service": name}}}

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 from celery import Celery
-from findingsof import subjects
 
 from clusterkit.runtime.release.checks.collect import facts
+from tests.support.checks.app_findings import subjects
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

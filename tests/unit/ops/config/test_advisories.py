@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from harness import ROOT
 
 from clusterkit.ops.config import advisories
 from clusterkit.ops.config.advisories import RABBITMQ, VALKEY
 from clusterkit.ops.config.host_requirements import HostFacts
+from tests.support.harness import ROOT
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import prometheus
 import pytest
 import yaml
-from reference import ROOT
 
 from clusterkit.ops.config import alerts
 from clusterkit.runtime.monitor.metrics import METRICS
+from tests.support.servers import prometheus
+from tests.tools.reference import ROOT
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

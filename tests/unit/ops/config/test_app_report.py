@@ -7,8 +7,6 @@ import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from findingsof import fix, subjects
-from harness import ROOT
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app
@@ -20,6 +18,8 @@ from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.release.checks import review, rules
 from clusterkit.runtime.release.checks.report import Report
+from tests.support.checks.app_findings import fix, subjects
+from tests.support.harness import ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path

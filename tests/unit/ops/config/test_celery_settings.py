@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
-from settingstable import OTHER_BACKENDS, UNCHANGED
 
 from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, topology
@@ -19,6 +18,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.config import celery_settings as rules
 from clusterkit.runtime.release.checks.collect import settings
 from clusterkit.runtime.release.checks.rules import of_settings
+from tests.tools.settingstable import OTHER_BACKENDS, UNCHANGED
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

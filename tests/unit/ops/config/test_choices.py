@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from findingsof import fix, subjects
 
 from clusterkit.ops.inventory import loader
+from tests.support.checks.app_findings import fix, subjects
 
 CLUSTER = loader.load("local", Path(__file__).parents[4])
 KEYS = {"serializers": ("pickle",), "result_backend": "app", "beat_scheduler": "app"}

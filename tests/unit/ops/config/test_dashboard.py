@@ -1,4 +1,7 @@
-"""The Grafana dashboard. tests/integration/test_metrics.py runs its queries against real metrics."""
+"""The Grafana dashboard.
+
+tests/integration/monitoring/test_metrics.py runs its queries against real metrics.
+"""
 
 from __future__ import annotations
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from findingsof import fix, subjects
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import cluster_files, routes
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.state.credentials import secrets
+from tests.support.checks.app_findings import fix, subjects
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import prometheus
 import pytest
 import yaml
 
@@ -16,6 +15,7 @@ from clusterkit.ops.config.roles import prometheus as role
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.credentials import app_environment, secrets
+from tests.support.servers import prometheus
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

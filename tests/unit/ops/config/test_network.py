@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import reference
 
 from clusterkit.ops.config import network, operators
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.inventory.model import GROUPS, Ports
+from tests.tools import reference
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

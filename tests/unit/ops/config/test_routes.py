@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from findingsof import fix, subjects
 
 from clusterkit.ops.config.routes import ignored_priorities
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.contract.manifest import Manifest
+from tests.support.checks.app_findings import fix, subjects
 
 CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
 

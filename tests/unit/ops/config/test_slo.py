@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-import prometheus
 import pytest
 import yaml
-from reference import ROOT
+
+from tests.support.servers import prometheus
+from tests.tools.reference import ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -1,6 +1,6 @@
 """The broker definitions match what Celery declares, and permissions are minimal.
 
-tests/integration/test_permissions.py tests them against a real broker.
+tests/integration/servers/test_permissions.py tests them against a real broker.
 """
 
 from __future__ import annotations

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from harness import WAIT_TIMEOUT
 from rich.console import Console
 
 from clusterkit.ops.dev import session
 from clusterkit.ops.dev.source import Source, changes, remove_bytecode
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.errors import BadInputError
+from tests.support.harness import WAIT_TIMEOUT
 from tests.unit.ops.conftest import Inventory
 
 

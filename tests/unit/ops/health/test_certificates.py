@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-import vaults
 from cryptography import x509
 
 from clusterkit.ops.common.errors import PreflightError
@@ -21,6 +20,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.credentials import pki
 from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE, Identity, Pki
 from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE
+from tests.support.inputs import vaults
 
 ROOT: Final = Path(__file__).resolve().parents[4]
 NOW: Final = datetime(2026, 5, 1, 12, tzinfo=UTC)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from livecluster import LiveCluster
 from rich.console import Console
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
@@ -13,6 +12,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import checks, store_size
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.clusters.livecluster import LiveCluster
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

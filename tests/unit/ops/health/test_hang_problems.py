@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from harness import ROOT
 
 from clusterkit.ops.health import hang_problems
 from clusterkit.ops.health.findings import Severity
 from clusterkit.ops.inventory.loader import load
 from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, Hang
+from tests.support.harness import ROOT
 
 
 @pytest.mark.parametrize(

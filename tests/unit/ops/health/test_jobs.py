@@ -5,9 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from resultstore import ADDRESSES, CLUSTER, Store, wait_until
-
 from clusterkit.ops.health import jobs
+from tests.support.servers.resultstore import ADDRESSES, CLUSTER, Store, wait_until
 
 MASTER, REPLICA, DETACHED = ADDRESSES
 

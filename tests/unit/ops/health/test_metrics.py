@@ -6,16 +6,16 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import prometheus
 import pytest
 import yaml
-from ports import free_ports
 
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import metrics
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.core.store.connection import TransientReplyError
 from clusterkit.runtime.errors import ClusterUnreachableError
+from tests.support.servers import prometheus
+from tests.support.servers.ports import free_ports
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

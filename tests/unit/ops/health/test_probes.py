@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-import resultstore
 from celery import Celery
 from rich.console import Console
 
@@ -19,6 +18,7 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.counters import Counts, Report
 from clusterkit.runtime.core.builtin.probe import PROBE
+from tests.support.servers import resultstore
 
 
 def report(task: str, started: int, busy: int) -> Report:

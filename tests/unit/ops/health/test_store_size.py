@@ -6,10 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import redis
-import roles
-import testservers
-from ports import free_ports
-from resultstore import wait_until
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import sizes
@@ -19,6 +15,10 @@ from clusterkit.ops.health import store_size
 from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.state.records import servers
+from tests.support.playbooks import roles
+from tests.support.servers import testservers
+from tests.support.servers.ports import free_ports
+from tests.support.servers.resultstore import wait_until
 from tests.unit.ops.config.roles.example import CLUSTER
 
 if TYPE_CHECKING:

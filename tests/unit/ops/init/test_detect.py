@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from harness import ROOT
 
 from clusterkit.ops.init.detect import detect
 from clusterkit.runtime.errors import BadInputError
+from tests.support.harness import ROOT
 from tests.unit.ops.build.test_app_wheel import write
 
 APP = "from celery import Celery\napp = Celery()\n"

@@ -6,10 +6,10 @@ import os
 from pathlib import Path
 
 import pytest
-from harness import ROOT
 
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.errors import BadInputError
+from tests.support.harness import ROOT
 from tests.unit.ops.conftest import Inventory
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from harness import ROOT
 from jsonschema import Draft7Validator
 
+from tests.support.harness import ROOT
 from tests.unit.ops.conftest import Inventory
 
 PUBLISHED = ROOT / "docs/reference"

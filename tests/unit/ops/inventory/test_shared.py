@@ -11,7 +11,7 @@ from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.state.records import inventory_edit
 from clusterkit.runtime import __version__
 from tests.unit.ops.conftest import SETTINGS, Inventory
-from tests.unit.ops.operations.test_backup import BACKUP
+from tests.unit.ops.operations.recovery.test_backup import BACKUP
 
 
 def extend(inventory: Inventory, shared: str = "", own: str = "") -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from livecluster import LiveCluster
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.operations import pause
 from clusterkit.runtime.monitor.queues import pausing
+from tests.support.clusters.livecluster import LiveCluster
 
 
 def test_a_node_that_does_not_answer_has_not_confirmed(

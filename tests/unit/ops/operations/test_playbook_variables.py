@@ -12,7 +12,6 @@ import tarfile
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import vaults
 from rich.console import Console
 
 from clusterkit.ops.build.release import Release, Target
@@ -31,6 +30,7 @@ from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.credentials import app_environment, pki, variable_changes
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from tests.support.inputs import vaults
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 from tests.unit.ops.operations.playbook_references import ANSIBLE, complaints
 

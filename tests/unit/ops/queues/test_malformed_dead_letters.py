@@ -13,7 +13,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import amqp
-import fuzz
 import pytest
 from hypothesis import HealthCheck, given, settings
 
@@ -24,6 +23,7 @@ from clusterkit.runtime.monitor.flower import failures
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Groups, Selection
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import Destination, Results
+from tests.support.inputs import malformed_messages
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
 
@@ -117,7 +117,7 @@ def test_a_malformed_dead_letter_is_shown_and_replayed_or_skipped(
 
 
 @settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=[*HealthCheck])
-@given(fuzz.messages("shop.ping"))
-def test_a_fuzzed_dead_letter_is_shown_and_replayed(fuzzed: fuzz.Fuzzed) -> None:
+@given(malformed_messages.messages("shop.ping"))
+def test_a_fuzzed_dead_letter_is_shown_and_replayed(fuzzed: malformed_messages.Fuzzed) -> None:
     properties = {"content_type": fuzzed.content_type, "content_encoding": fuzzed.content_encoding}
     assert handle(Message(fuzzed.body, properties, fuzzed.headers))

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 from celery import Celery
-from livecluster import LiveCluster
-from ports import free_ports
 
 from clusterkit.ops.remote import handover, session
 from clusterkit.ops.remote.handover import Pair
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.servers.ports import free_ports
 
 QUEUES = '{"cpu": ["cpu", "default"], "io": ["io"]}'
 NEW_IO = Pair("io.b@h4", "io@h4", ("io",))

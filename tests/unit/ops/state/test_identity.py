@@ -6,13 +6,13 @@ import shutil
 from typing import TYPE_CHECKING
 
 import pytest
-import vaults
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import identity
 from clusterkit.ops.state.credentials import pki, secrets
 from clusterkit.ops.state.lock import cluster_lock
+from tests.support.inputs import vaults
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:

@@ -1,4 +1,7 @@
-"""Announcements never hold up their process. integration/test_task_states.py has those that arrive."""
+"""Announcements never hold up their process.
+
+integration/monitoring/test_task_states.py has those that arrive.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,6 @@ import threading
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-import recorded
-from harness import WAIT_TIMEOUT
 from kombu import Connection
 
 from clusterkit.runtime.compat.amqp.delays import delayed_key
@@ -17,6 +18,8 @@ from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.monitor.history.writer import Writer
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.inputs import task_events
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,10 +65,10 @@ def test_an_unexpected_error_is_only_logged(caplog: pytest.LogCaptureFixture) ->
 
 def test_the_history_lists_no_waiting_task_whose_node_may_never_report_it(tmp_path: Path) -> None:
     writer = Writer(tmp_path / "history", silent_queues=["io"])
-    events = [recorded.event("sent", queue, queue=queue) for queue in ("io", "cpu")]
+    events = [task_events.event("sent", queue, queue=queue) for queue in ("io", "cpu")]
     with closing(writer.database), writer.database:
         writer.record(events, events)
-    history = recorded.record(tmp_path / "history")
+    history = task_events.record(tmp_path / "history")
     assert (history.task("io"), bool(history.task("cpu"))) == (None, True)
 
 

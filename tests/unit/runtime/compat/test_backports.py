@@ -11,13 +11,13 @@ from celery.app.task import Context
 from celery.concurrency import solo
 from celery.exceptions import Reject
 from celery.worker.consumer import Connection
-from fuzz import Fuzzed
-from workernode import Node
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.worker.consumer import Consumer
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
 
 
 def invert(number: int) -> float:

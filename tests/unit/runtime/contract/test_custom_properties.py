@@ -14,7 +14,6 @@ from celery import Celery, chord
 from celery.app.task import Context
 from kombu.exceptions import EncodeError
 from kombu.transport.pyamqp import Message
-from resultstore import running
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.configuration import protect
@@ -24,6 +23,7 @@ from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.publish.frames import captured
 from clusterkit.runtime.errors import DeadLetterError
 from clusterkit.runtime.worker.lifecycle import Request
+from tests.support.servers.resultstore import running
 
 OPTIONS: dict[str, Any] = {
     "job": UUID(int=7),

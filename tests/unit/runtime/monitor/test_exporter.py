@@ -12,11 +12,11 @@ from typing import Any
 from urllib.error import HTTPError
 
 import pytest
-import vaults
-from ports import free_ports
 
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.monitor.exporter import Broker, expiry_of, with_basic_auth
+from tests.support.inputs import vaults
+from tests.support.servers.ports import free_ports
 
 
 def test_requires_basic_authentication() -> None:

@@ -7,17 +7,17 @@ import random
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import resultstore
 
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import forecast
 from clusterkit.runtime.monitor.forecast import Forecast, Key
+from tests.support.servers import resultstore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from resultstore import Store
+    from tests.support.servers.resultstore import Store
 
 HOUR = 3600
 DAY = 24 * HOUR

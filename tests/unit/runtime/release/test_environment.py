@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from harness import eventually
-from nasty import values
 
 from clusterkit.runtime.release.environment import VARIABLE, file_value, packed
+from tests.support.harness import eventually
+from tests.support.inputs.special_characters import values
 
 BECOME = [sys.executable, "-I", "-m", "clusterkit.runtime._deploy.environment"]
 
@@ -27,7 +27,7 @@ def environment_of(*command: str, given: dict[str, str], typed: str = "") -> dic
 @pytest.mark.parametrize("locale", ["C.UTF-8", "POSIX"])
 def test_variables_arrive_unchanged(locale: str) -> None:
     found = environment_of(
-        *BECOME, given={VARIABLE: packed(values()), "LC_ALL": locale, "NASTY_1": "of the manager"}
+        *BECOME, given={VARIABLE: packed(values()), "LC_ALL": locale, "VALUE_1": "of the manager"}
     )
     assert found == {"LC_ALL": locale, **values()}
 

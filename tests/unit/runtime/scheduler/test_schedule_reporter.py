@@ -12,9 +12,7 @@ from typing import Any
 import pytest
 from celery.beat import Scheduler
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
-from harness import WAIT_TIMEOUT
 from redbeat.schedulers import acquire_distributed_beat_lock
-from resultstore import Store, running, wait_until
 
 from clusterkit.runtime.contract.schedule_keys import LOCK, PREFIX, REQUESTS
 from clusterkit.runtime.core.store import backend, history
@@ -24,6 +22,8 @@ from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.scheduler import schedule_reporter
 from clusterkit.runtime.scheduler.scheduler import scheduler_of
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.servers.resultstore import Store, running, wait_until
 
 
 class Never(BaseSchedule):

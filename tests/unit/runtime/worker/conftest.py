@@ -10,9 +10,9 @@ import gevent
 import pytest
 from celery.worker import state
 from kombu.transport import memory, virtual
-from steppedworker import Start, Worker
 
 from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE, PROFILE_VARIABLE, WAIT_VARIABLE
+from tests.support.fakes.steppedworker import Start, Worker
 
 
 @pytest.fixture

@@ -15,10 +15,7 @@ from celery import Celery
 from celery.concurrency import solo
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
-from fuzz import Fuzzed
 from kombu import Connection
-from steppedworker import Start, Worker
-from workernode import Node
 
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.monitoring.events import FLUSH_DELAY
@@ -28,6 +25,9 @@ from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker import consumer as consumer_module
 from clusterkit.runtime.worker import lifecycle
 from clusterkit.runtime.worker.consumer import Consumer
+from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
 
 #: Seconds between the timer's notifications of the watchdog, in these tests.
 INTERVAL = 0.005

@@ -9,13 +9,13 @@ import pytest
 from amqp.exceptions import RecoverableConnectionError
 from celery import Celery
 from kombu import Exchange, Queue
-from steppedworker import Start
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.worker import control
 from clusterkit.runtime.worker.consumer import Consumer
+from tests.support.fakes.steppedworker import Start
 
 
 def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:

@@ -9,19 +9,19 @@ from pathlib import Path
 from typing import Any
 
 import amqp
-import faults
 import pytest
 from celery import Celery
 from celery.app.task import Context
-from harness import eventually
-from livecluster import LiveCluster
 from redis.exceptions import RedisError
-from resultstore import running
 
 from clusterkit.runtime.contract.headers import DEATHS
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.worker.notifier import Consumer, Notification, Notifier, channel_of, is_repairable
+from tests.support.clusters import faults
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import eventually
+from tests.support.servers.resultstore import running
 
 ERRBACK: dict[str, Any] = {
     "task": "on_error",

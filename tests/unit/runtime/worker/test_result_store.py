@@ -19,10 +19,6 @@ from celery.backends.cache import CacheBackend
 from celery.concurrency import solo
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.worker import state
-from fuzz import Fuzzed
-from harness import WAIT_TIMEOUT
-from resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
-from workernode import Node
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
@@ -32,6 +28,10 @@ from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store import revokes as revoked
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.execute import revokes
+from tests.support.fakes.workernode import Node
+from tests.support.harness import WAIT_TIMEOUT
+from tests.support.inputs.malformed_messages import Fuzzed
+from tests.support.servers.resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""When a node's retries become a warning. integration/test_stalls.py has a real node."""
+"""When a node's retries become a warning. integration/monitoring/test_stalls.py has a real node."""
 
 from __future__ import annotations
 

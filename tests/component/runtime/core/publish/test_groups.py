@@ -20,11 +20,8 @@ from amqp import ChannelError
 from celery import Celery, Task, chain, chord, group, signals
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError
-from faults import OF_A_PUBLISH, Faults, of
-from harness import WAIT_TIMEOUT, eventually
 from kombu import Producer
 from kombu.exceptions import EncodeError
-from livecluster import LiveCluster
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.bulk import submit_many
@@ -34,6 +31,9 @@ from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.core.publish import frames, pipeline
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
+from tests.support.clusters.faults import OF_A_PUBLISH, Faults, of
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
 
 LIVE = {"queues": {"default": {}, "cpu": {}, "io": {"max_length": 10}}}
 #: More than the members that are sent before a template is used.

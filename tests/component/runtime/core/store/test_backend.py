@@ -19,7 +19,6 @@ from typing import Any
 
 import pytest
 import redis.exceptions
-import vaults
 from celery import Celery, chord, group
 from celery.app.task import Context
 from celery.app.utils import filter_hidden_settings
@@ -28,18 +27,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult
-from ports import free_ports
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
-from resultstore import (
-    ADDRESSES,
-    Store,
-    cluster_file,
-    error_count,
-    program,
-    running,
-    unwritable,
-    wait_until,
-)
 
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
@@ -60,6 +48,18 @@ from clusterkit.runtime.core.store.connection import (
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
 from clusterkit.runtime.scheduler.scheduler import Scheduler
 from clusterkit.runtime.worker.admit.rates import ClusterRate
+from tests.support.inputs import vaults
+from tests.support.servers.ports import free_ports
+from tests.support.servers.resultstore import (
+    ADDRESSES,
+    Store,
+    cluster_file,
+    error_count,
+    program,
+    running,
+    unwritable,
+    wait_until,
+)
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,10 @@ import pytest
 from celery import Celery, Signature, Task, chain, chord, group
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, Ignore, Reject
-from resultstore import Store
 
 from clusterkit.runtime.compat.app.canvas import patch_canvas
 from clusterkit.runtime.compat.results import ignored_results
+from tests.support.servers.resultstore import Store
 
 from .test_backend import store
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from findingsof import subjects
-from harness import ROOT, eventually
-from livecluster import LiveCluster
 
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.release.checks.findings import RULES
+from tests.support.checks.app_findings import subjects
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import ROOT, eventually
 
 TASKS = """\
 import enum

@@ -10,14 +10,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import steppedworker
 from celery import Celery
 from celery.worker import state
-from fuzz import Fuzzed
 from kombu import Connection
 from kombu.exceptions import OperationalError
-from resultstore import ADDRESSES, Store, running, unwritable
-from steppedworker import Start, Worker
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.counters import Counters
@@ -26,6 +22,10 @@ from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.core.store import backend, leases
 from clusterkit.runtime.worker.admit import keys, rates
 from clusterkit.runtime.worker.settle import republish
+from tests.support.fakes import steppedworker
+from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.inputs.malformed_messages import Fuzzed
+from tests.support.servers.resultstore import ADDRESSES, Store, running, unwritable
 
 
 @pytest.fixture(scope="module")

@@ -15,14 +15,14 @@ import pytest
 from celery import bootsteps
 from celery.exceptions import Reject
 from celery.worker import state
-from harness import eventually
-from steppedworker import TASKS, Start, Worker
 
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
 from clusterkit.runtime.core.store import history, rejections
 from clusterkit.runtime.worker.execute import batches, revokes
 from clusterkit.runtime.worker.execute.batches import Progress
+from tests.support.fakes.steppedworker import TASKS, Start, Worker
+from tests.support.harness import eventually
 
 
 @pytest.fixture

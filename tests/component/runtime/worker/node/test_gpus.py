@@ -14,11 +14,12 @@ from typing import Any
 
 import psutil
 import pytest
-import resultstore
 from celery import Celery
-from harness import ENVIRONMENT, ROOT, eventually
-from ports import free_ports
-from workers import ENTRY
+
+from tests.support.clusters.workers import ENTRY
+from tests.support.harness import APP_MODULES, ENVIRONMENT, eventually
+from tests.support.servers import resultstore
+from tests.support.servers.ports import free_ports
 
 
 class Worker:
@@ -48,7 +49,7 @@ class Worker:
             CELERY_BROKER_URL=self.url,
             CLUSTERKIT_APP="gpuapp:app",
             CLUSTERKIT_NODE_FILE=str(self.folder / "size"),
-            PYTHONPATH=str(ROOT / "tests" / "support"),
+            PYTHONPATH=str(APP_MODULES),
             RUNS=str(self.folder / "runs"),
             **variables,
         )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from celery.worker import state
-from steppedworker import Start
 
 from clusterkit.runtime.worker.settle.leaks import LeakFinder
+from tests.support.fakes.steppedworker import Start
 
 
 def test_requeues_and_reports_a_leaked_message_after_two_checks(start_worker: Start) -> None:

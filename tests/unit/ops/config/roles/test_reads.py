@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import vaults
-
 from clusterkit.ops.config.roles import flower, prometheus, proxy, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.operations.deploy.credentials import Credentials
+from tests.support.inputs import vaults
 from tests.unit.ops.config.roles.example import CLUSTER, app_of
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import vaults
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.roles import rabbitmq, valkey
 from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
+from tests.support.inputs import vaults
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from harness import WAIT_TIMEOUT
-
 from clusterkit.runtime.core.asyncio import event_loop
+from tests.support.harness import WAIT_TIMEOUT
 
 
 def test_a_stack_omits_another_run_with_the_same_name_and_id() -> None:

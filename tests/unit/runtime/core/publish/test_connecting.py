@@ -16,12 +16,12 @@ from celery import Celery
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from harness import WAIT_TIMEOUT
 
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.compat.amqp import dead_peers
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.errors import PublishTimeoutError
+from tests.support.harness import WAIT_TIMEOUT
 
 #: Seconds that the test waits for a call. Unpatched, each call would block for days.
 

@@ -10,7 +10,6 @@ import pytest
 from celery import Celery
 from celery.app.task import Context
 from celery.utils.serialization import UnpickleableExceptionWrapper
-from resultstore import cluster_file
 
 from clusterkit.runtime.client import ScriptApp
 from clusterkit.runtime.configuration import configure, join
@@ -18,6 +17,7 @@ from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.core.config.celery_settings import weakened
 from clusterkit.runtime.release.checks import rules
 from clusterkit.runtime.release.checks.collect import facts
+from tests.support.servers.resultstore import cluster_file
 
 THIRD = Fraction(1, 3)
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from resultstore import Store, running, wait_until
 
 from clusterkit.runtime.core.store import leases
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.core.store.leases import Answer, Lease
+from tests.support.servers.resultstore import Store, running, wait_until
 
 
 @pytest.fixture(scope="module")

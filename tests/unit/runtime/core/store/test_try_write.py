@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
-from resultstore import ADDRESSES, Store, running, wait_until
 
 from clusterkit.runtime.core.store import replication
+from tests.support.servers.resultstore import ADDRESSES, Store, running, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,10 +13,10 @@ import flower.urls
 import httpx
 import pytest
 from flower.events import EventsState
-from recorded import event, record, run
 from tornado import httpserver, testing, web
 
 from clusterkit.runtime.monitor.flower import api
+from tests.support.inputs.task_events import event, record, run
 
 HOUR = 3_600
 START = time.time() // 60 * 60 - 9 * HOUR

@@ -10,8 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from harness import eventually
-from livecluster import LiveCluster
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
@@ -28,6 +26,8 @@ from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.flower.stack import StackPage
 from clusterkit.runtime.monitor.queues import pausing
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, Selection
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import eventually
 
 OpenPage = Callable[[type[Page], dict[str, str]], Any]
 

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from recorded import event, record, run
 
 from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import Filter, History, Totals
 from clusterkit.runtime.monitor.history.tasks import STATES, Task
 from clusterkit.runtime.monitor.history.writer import Event, Writer
+from tests.support.inputs.task_events import event, record, run
 
 THEN = time.time() // 3600 * 3600 - 3600
 DAY = 86_400

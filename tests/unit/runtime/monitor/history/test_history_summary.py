@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from recorded import record, run
 
 from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import History
 from clusterkit.runtime.monitor.history.writer import Event
+from tests.support.inputs.task_events import record, run
 
 HOUR = 3_600
 NOW = int(time.time()) // HOUR * HOUR

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import kombu
-import provider
 import pytest
-from harness import eventually
-from livecluster import LiveCluster
-from recorded import event, run
 
 from clusterkit.ops.queues import transport
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.monitor.history import inbox, recorder
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.writer import Writer
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import eventually
+from tests.support.inputs.task_events import event, run
+from tests.support.servers import provider
 
 
 @dataclass

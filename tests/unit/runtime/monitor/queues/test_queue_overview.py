@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from resultstore import Store, running
 
 from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
@@ -20,6 +19,7 @@ from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.queues import overview, pausing
+from tests.support.servers.resultstore import Store, running
 
 
 @pytest.fixture(scope="module")

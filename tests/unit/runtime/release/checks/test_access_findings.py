@@ -6,19 +6,19 @@ import json
 import sys
 from typing import TYPE_CHECKING, Any
 
-import findingsof
 import pytest
 from celery import Celery, Task
 from celery.beat import Scheduler
-from harness import ROOT, printed_lines
 from kombu import Exchange, Queue, binding
 from redbeat.schedulers import get_redis
-from resultstore import cluster_file
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.runtime.configuration import join
 from clusterkit.runtime.release.checks.collect import access, facts, schedule
+from tests.support.checks import app_findings
+from tests.support.harness import APP_MODULES, ROOT, printed_lines
+from tests.support.servers.resultstore import cluster_file
 
 if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
@@ -29,7 +29,7 @@ OLD = "redis://old.example.org/0"
 
 
 def finding(name: str, manifest: Manifest, **keys: Any) -> Finding | None:
-    return findingsof.finding(name, CLUSTER.model_copy(update=keys), manifest)
+    return app_findings.finding(name, CLUSTER.model_copy(update=keys), manifest)
 
 
 def subjects(name: str, manifest: Manifest, **keys: Any) -> tuple[str, ...]:
@@ -64,7 +64,7 @@ def test_finds_kombu_queues_that_are_not_for_tasks() -> None:
 def test_the_import_of_an_app_finds_its_queue_and_its_scheduler() -> None:
     command = [sys.executable, "-B", "-m", "clusterkit.runtime._deploy.manifest", "accessapp:app"]
     variables = {"CLUSTERKIT_APP_SCHEDULER": "accessapp:Jobs"}
-    found = json.loads("".join(printed_lines(command, variables, ROOT / "tests/support")))
+    found = json.loads("".join(printed_lines(command, variables, APP_MODULES)))
     assert subjects("own-queues", found) == ("queue indexer", "exchange search")
     assert subjects("eager-results", found) == ("eager",)
     assert subjects("redbeat-permission", found)

@@ -13,10 +13,10 @@ import pytest
 from celery import Celery
 from celery.beat import Scheduler
 from celery.schedules import BaseSchedule, crontab
-from resultstore import running
 
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.collect.schedule import check
+from tests.support.servers.resultstore import running
 
 REDBEAT, CELERY = "redbeat:RedBeatScheduler", "celery.beat:PersistentScheduler"
 

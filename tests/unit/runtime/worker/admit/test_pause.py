@@ -1,4 +1,7 @@
-"""What a node does with the messages of a paused queue. tests/integration/test_pause.py has a real broker."""
+"""What a node does with the messages of a paused queue.
+
+tests/integration/workers/test_pause.py has a real broker.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,15 @@ from typing import Any
 import pytest
 import redis
 from celery import bootsteps
-from fuzz import Fuzzed
 from redis.backoff import NoBackoff
 from redis.retry import Retry
-from steppedworker import Start, Worker
 
 from clusterkit.runtime.contract.headers import REDELIVERED
 from clusterkit.runtime.worker.admit import pause
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.settle import republish
+from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.inputs.malformed_messages import Fuzzed
 
 
 class Node:

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import steppedworker
-from fuzz import Fuzzed
-from steppedworker import Start, Worker
 
 from clusterkit.runtime.contract.headers import DELIVERIES
 from clusterkit.runtime.worker.admit.rates import Rate, Rates, Schedule
+from tests.support.fakes import steppedworker
+from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.inputs.malformed_messages import Fuzzed
 
 START = 1_000_000_000.0
 

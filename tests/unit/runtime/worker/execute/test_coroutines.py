@@ -20,16 +20,16 @@ from celery import Celery, current_task
 from celery.concurrency import gevent, solo, thread
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.worker import state
-from fuzz import Fuzzed
 from kombu.transport import memory, virtual
 from pydantic import BaseModel
-from workernode import Node
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.execute import asyncio_pool, coroutines, custom_call
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

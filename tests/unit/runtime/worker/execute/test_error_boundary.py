@@ -13,18 +13,18 @@ from celery.concurrency import gevent as gevent_pool
 from celery.concurrency import solo, thread
 from celery.exceptions import Reject
 from celery.worker import state
-from fuzz import Fuzzed, messages
 from greenlet import GreenletExit
-from harness import eventually
 from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
-from workernode import Node
 
 from clusterkit.runtime.compat.worker.green_pools import mark_terminated_greenlets
 from clusterkit.runtime.compat.worker.prefork import _LoggedHandler, _lower_limit_first
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.execute.error_boundary import Run, capture_errors
+from tests.support.fakes.workernode import Node
+from tests.support.harness import eventually
+from tests.support.inputs.malformed_messages import Fuzzed, messages
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,8 +8,6 @@ from typing import Any
 
 import amqp
 import pytest
-from amqpsocket import connected, frames
-from fuzz import Fuzzed, messages
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from kombu.transport import pyamqp
@@ -19,6 +17,8 @@ from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.contract.headers import REDELIVERED
 from clusterkit.runtime.worker.execute import fast_path
 from clusterkit.runtime.worker.receive import validation
+from tests.support.fakes.amqpsocket import connected, frames
+from tests.support.inputs.malformed_messages import Fuzzed, messages
 
 HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
 

@@ -6,21 +6,21 @@ import uuid
 from collections.abc import Iterator
 from typing import Any
 
-import otlp
 import pytest
 from celery import Celery
 from celery.concurrency import thread
-from fuzz import Fuzzed
 from opentelemetry import trace
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from workernode import Node
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.worker import wrappers
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.execute import tracing
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
+from tests.support.servers import otlp
 
 #: A trace id and a span id from another program.
 PARENT = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331")

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from celery.worker import state
-from resultstore import Store, running
 
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.core.config.profiles import PROFILE_VARIABLE
@@ -18,6 +17,7 @@ from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.monitor.queues.statistics import Queue
 from clusterkit.runtime.worker.node import standstill
+from tests.support.servers.resultstore import Store, running
 
 HOUR = 3_600
 

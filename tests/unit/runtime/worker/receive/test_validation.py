@@ -7,15 +7,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import celery.worker.consumer
-import foreign
 import pytest
 from celery import Celery
 from celery.concurrency import solo
-from workernode import Node
 
 from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.receive.validation import MalformedTaskError, check
+from tests.support.fakes.workernode import Node
+from tests.support.inputs import foreign_messages
 
 HEADERS = {"task": "shop.ping", "id": "1"}
 EMBED = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
@@ -141,7 +141,7 @@ def test_a_harmless_value_of_the_wrong_type_is_converted(field: str) -> None:
     assert repr(second.headers.get(field)) == repr(first.payload.get(field)) == repr(expected)
 
 
-@pytest.mark.parametrize("shape", foreign.SHAPES)
+@pytest.mark.parametrize("shape", foreign_messages.SHAPES)
 def test_a_message_of_another_languages_client_runs_on_stock_celery_and_passes(shape: str) -> None:
     app = Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
 
@@ -149,7 +149,7 @@ def test_a_message_of_another_languages_client_runs_on_stock_celery_and_passes(s
     def echo(value: int) -> int:
         return value
 
-    task_id, sent = foreign.message(shape, "echo")
+    task_id, sent = foreign_messages.message(shape, "echo")
     node = Node(app, solo.TaskPool, celery.worker.consumer.Consumer)
     with node.activated():
         node.receive(sent)

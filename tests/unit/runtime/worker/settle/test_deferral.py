@@ -1,4 +1,7 @@
-"""Which workflows a node leaves to another release. See also tests/integration/test_mixed_releases.py."""
+"""Which workflows a node leaves to another release.
+
+See also tests/integration/deploy/test_mixed_releases.py.
+"""
 
 from __future__ import annotations
 

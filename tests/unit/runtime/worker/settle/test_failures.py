@@ -14,13 +14,13 @@ import pytest
 from celery import Celery, signals
 from celery.concurrency import solo, thread
 from celery.exceptions import Ignore, Reject, Retry
-from fuzz import Fuzzed
 from greenlet import GreenletExit, greenlet
-from workernode import Node
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.worker.consumer import Consumer
+from tests.support.fakes.workernode import Node
+from tests.support.inputs.malformed_messages import Fuzzed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from celery.worker.control import Panel
-from steppedworker import Start, Worker
+
+from tests.support.fakes.steppedworker import Start, Worker
 
 
 def send_command(worker: Worker) -> Any:

@@ -1,0 +1,134 @@
+"""A queue that cannot take its due tasks keeps them all, and delays no other queue."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import amqp
+import pytest
+
+from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
+from clusterkit.ops.health import facts, queue_problems
+from clusterkit.ops.health.models import Hosts
+from clusterkit.ops.operations.deploy import up
+from clusterkit.ops.queues import removal
+from clusterkit.ops.queues.transport import connected
+from clusterkit.ops.remote import management
+from clusterkit.runtime.compat.amqp.delays import delayed_key
+from clusterkit.runtime.contract.queues import due_queue
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
+
+#: More than the 32 messages that a queue forwards at a time (`dead_letter_worker_consumer_prefetch`).
+DUE = 60
+LIMIT = 2 * DUE
+NAMES = [f"due {number:02}" for number in range(DUE)]
+LIVE = {"queues": {"default": {}, "cpu": {"max_length": LIMIT}, "io": {}}}
+
+
+@pytest.fixture(autouse=True)
+def patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(management, "_TIMEOUT", WAIT_TIMEOUT)
+
+
+def publish(channel: Any, name: str, exchange: str, key: str) -> None:
+    channel.basic_publish_confirm(amqp.Message(b"", application_headers={"id": name}), exchange, key)
+
+
+def ids(live: LiveCluster, queue: str, count: int) -> list[str]:
+    return sorted(message.headers["id"] for message in live.take(queue, count))
+
+
+def send_countdowns(channel: Any, queue: str) -> None:
+    for name in NAMES:
+        publish(channel, name, DELAY_ENTRY, delayed_key(2, queue))
+
+
+def wait_for_finding(live: LiveCluster, text: str) -> None:
+    """Wait until the part of the status that judges the queues reports ``text``."""
+
+    def is_reported() -> bool:
+        broker = live.administrator()
+        queues = broker.queues()
+        state = facts._recheck(broker, queues) | {"version": broker.version(), "declared": broker.declared()}
+        snapshot = facts.Facts(live.model, 0, Hosts(()), queues=queues, **state)
+        return any(text in finding.what for finding in queue_problems.check(snapshot, live.model.queues))
+
+    eventually(is_reported, what=f"the status says: {text}", every=1)
+
+
+@contextlib.contextmanager
+def full(live: LiveCluster, channel: Any) -> Iterator[str]:
+    with contextlib.suppress(amqp.exceptions.MessageNacked):
+        while True:
+            publish(channel, "backlog", EXCHANGE, "cpu")
+    yield "cpu"
+    wait_for_finding(live, f"publishers are refused; {DUE} due tasks wait for room")
+    channel.queue_purge("cpu")
+
+
+@contextlib.contextmanager
+def deleted(live: LiveCluster, channel: Any) -> Iterator[str]:
+    channel.queue_delete("cpu")
+    yield "cpu"
+    wait_for_finding(live, f"the missing queue cpu is holding up {DUE} due tasks")
+    live.declare()
+
+
+@contextlib.contextmanager
+def unknown(live: LiveCluster, channel: Any) -> Iterator[str]:
+    yield "stray"
+    wait_for_finding(live, f"outside the inventory is holding up {DUE} due tasks")
+    channel.queue_bind("cpu", EXCHANGE, "#.stray")
+
+
+@contextlib.contextmanager
+def without_leader(live: LiveCluster, channel: Any) -> Iterator[str]:
+    name = f'rabbit_misc:r(<<"{live.name}">>, queue, <<"cpu">>)'
+    member = f"amqqueue:get_pid(element(2, rabbit_amqqueue:lookup({name})))"
+    live.evaluate(f"ok = ra:stop_server(quorum_queues, {member}).")
+    try:
+        yield "cpu"
+    finally:
+        live.evaluate(f"ok = ra:restart_server(quorum_queues, {member}).")
+
+
+@pytest.mark.parametrize("fault", [full, deleted, unknown, without_leader])
+def test_a_queue_that_refuses_its_due_tasks_delays_no_other_queue(
+    live: LiveCluster, fault: Callable[[LiveCluster, Any], contextlib.AbstractContextManager[str]]
+) -> None:
+    with connected(live.model) as connection, connection.channel() as channel, fault(live, channel) as queue:
+        send_countdowns(channel, queue)
+        # Both wait in the same delay queue as those tasks, behind them.
+        others = [live.producer().send_task("any.task", countdown=seconds).id for seconds in (2, 3)]
+        assert ids(live, "default", len(others)) == sorted(others)
+    assert ids(live, "cpu", DUE) == NAMES
+
+
+def test_a_deployment_frees_the_tasks_that_a_direct_binding_has_blocked(live: LiveCluster) -> None:
+    with connected(live.model) as connection, connection.channel() as channel, full(live, channel):
+        channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, "#.cpu")  # as in 1.0.0rc2
+        send_countdowns(channel, "cpu")
+        publish(channel, "other", DELAY_ENTRY, delayed_key(2, "default"))
+        eventually(
+            lambda: live.broker().queues()["celery_delayed_1"].held > DUE, what="all are stuck", every=1
+        )
+        wait_for_finding(live, "if queue cpu fills up, the delayed tasks of all queues stop")
+        up._remove_due_bypasses(live.model)
+        assert ids(live, "default", 1) == ["other"]
+    assert ids(live, "cpu", DUE) == NAMES
+
+
+def test_removing_a_deleted_queue_redirects_its_due_tasks(live: LiveCluster) -> None:
+    without_io = live.model.model_copy(update={"queues": {"default": live.model.queues["default"]}})
+    with connected(live.model) as connection, connection.channel() as channel:
+        channel.queue_delete("io")
+        send_countdowns(channel, "io")
+        eventually(lambda: live.broker().queues()[due_queue("io")].held == DUE, what="all are due", every=1)
+        removal.remove(without_io, "io", "default", print)
+        assert ids(live, "default", DUE) == NAMES
+        for key in ("io", "#.io"):
+            channel.queue_unbind("default", EXCHANGE, key)
+    live.declare()

@@ -1,0 +1,1 @@
+"""Deployments, releases, backups, imports and the first commands of the guides."""

@@ -1,0 +1,1 @@
+"""The status, the doctor, the history, Flower's pages, metrics and alerts."""

@@ -1,0 +1,87 @@
+"""The status, the banner and the exporter report real workers whose tasks hang, or keep failing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from redbeat import RedBeatSchedulerEntry
+
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.monitor.exporter import Certificates
+from clusterkit.runtime.monitor.flower.site import Site
+from clusterkit.runtime.monitor.metrics import Metrics
+from clusterkit.runtime.monitor.queues import health
+from tests.support.clusters.workers import Workers
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
+
+pytestmark = pytest.mark.live_services("scheduler")
+#: A task of `keysapp` without a key. Its arguments are a label, the seconds to sleep, and an action.
+WORK = "own attribute"
+
+
+@pytest.fixture
+def workers(cluster: LocalCluster, tmp_path: Path) -> Iterator[Workers]:
+    with closing(Workers(cluster, "io", tmp_path, "keysapp")) as made:
+        yield made
+
+
+@pytest.fixture
+def site(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Site:
+    """The source of the pages' banner, with Flower's permissions."""
+    folder = cluster.home / "flower"
+    monkeypatch.setenv(CONFIG_VARIABLE, str(folder / "cluster.json"))
+    return Site(str(folder / "retry.json"), json.loads((folder / "metrics.json").read_text())["broker_api"])
+
+
+def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, label: str) -> None:
+    """Wait until the banner and the status have the problem ``text``, and the metric is above 0."""
+    metrics = Metrics(site.store, site.broker, site.file.queues, Certificates(site.store))
+    for what, check in {
+        "the banner": lambda: any(text in problem for problem in site.problems()),
+        "the status": lambda: any(text in problem for problem in cluster.status()["problems"]),
+        metric: lambda: any(series[:2] == (metric, (label,)) and series[2][0] for series in metrics.values()),
+    }.items():
+        eventually(check, what=f"{what} reports it", cluster=cluster, every=3)
+
+
+def test_warns_of_a_task_that_only_retries(
+    cluster: LocalCluster, workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "_RETRYING_AFTER", 0)
+    app = operator_app(cluster.model)
+    node = workers.launch("keysapp", "--concurrency", "1")
+    for result in [app.send_task(WORK, ["", 0, "keep retrying"], queue="io") for _ in range(6)]:
+        result.get(timeout=WAIT_TIMEOUT, propagate=False)
+    text = f"task {WORK} in queue io only retries on 1 worker node: 12 retries and no success"
+    eventually(lambda: text in str(cluster.status()["remarks"]), what=text, cluster=cluster, every=3)
+    workers.stop(node)
+    workers.join(node)
+
+
+def test_reports_a_failing_periodic_task_and_then_new_nodes_whose_new_task_hangs(
+    cluster: LocalCluster, workers: Workers, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, old = operator_app(cluster.model), workers.launch("keysapp", "--pool", "threads")
+    assert app.send_task("echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
+    options = {"queue": "io", "ignore_result": True}
+    entry = RedBeatSchedulerEntry("broken", WORK, 2, args=["", 0, "fail"], options=options, app=app).save()
+    try:
+        text = "runs of periodic task 'broken' failed"
+        wait_for_report(cluster, site, text, "clusterkit_schedule_failed_runs", "broken")
+    finally:
+        entry.delete()
+    workers.stop(old)
+    workers.join(old)
+
+    monkeypatch.setattr(health, "_STALLED_AFTER", 1)
+    pools = ("prefork", "threads", "solo")
+    for name in [workers.launch("keysapp", "--pool", pool, "--concurrency", "1") for pool in pools]:
+        workers.wait_until_ready(name)
+    for _ in range(20):
+        app.send_task(WORK, ["", 3_600], queue="io")
+    wait_for_report(cluster, site, "queue io has stalled", "clusterkit_queue_stalled", "io")

@@ -1,0 +1,183 @@
+"""The Tasks page in a real browser, and `clusterkit task search`. No worker consumes the queue `cpu`."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from celery import Celery
+from playwright.sync_api import Locator, Page
+
+from clusterkit.ops.inventory.model import Producer
+from clusterkit.ops.remote import session
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.task_listing import ListedTask
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.history import schema
+from tests.component.ops.config.test_plain_celery import export
+from tests.support.clients import browser
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.stock import stockcelery
+
+pytestmark = pytest.mark.live_services("worker-default", "flower")
+ECHO = "tasks.probes.echo"
+
+
+@pytest.fixture(scope="module")
+def login(cluster: LiveCluster) -> tuple[str, str, str]:
+    return (
+        f"http://127.0.0.1:{cluster.model.ports.flower}",
+        "admin",
+        secrets.of(cluster.model).flower["admin"],
+    )
+
+
+@pytest.fixture(scope="module")
+def page(login: tuple[str, str, str], cluster: LiveCluster, app: Celery) -> Iterator[Page]:
+    with browser.opened(*login) as tab:
+
+        def is_recording() -> bool:
+            app.send_task(ECHO, ["hello"]).get(timeout=WAIT_TIMEOUT)
+            return ECHO in tab.request.get("/tasks?search=hello").text()
+
+        eventually(is_recording, what="the history records", cluster=cluster, every=1)
+        yield tab
+
+
+def wait_for(page: Page, path: str, text: str) -> Locator:
+    """Load ``path`` until it shows ``text``, and return the rows of its list."""
+    eventually(lambda: page.goto(path) and page.get_by_text(text).count(), what=f"{path} has {text}", every=1)
+    return page.get_by_role("table", name="Tasks").locator("tbody tr")
+
+
+@pytest.mark.gate
+def test_finds_a_queued_task_by_its_argument_and_revokes_a_selection(
+    page: Page, cluster: LiveCluster, app: Celery
+) -> None:
+    wanted = [app.send_task(ECHO, [f"ann@example.org <i id=injected>{n}"], queue="cpu").id for n in (1, 2)]
+    other = app.send_task(ECHO, ["ann@example.org"], argsrepr="(***)", queue="cpu").id
+    wait_for(page, "/tasks?state=waiting&queue=cpu", "3 listed of 3 waiting in the broker.")
+    page.get_by_role("searchbox").fill("ann@example.org")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Search").click()
+    assert page.locator(".kit-badge").all_inner_texts() == ["○ WAITING"] * 2
+    assert not page.locator("#injected").count()
+    browser.check_layout(page, "tasks-waiting")
+    listing = json.loads(cluster.make("task-search", "TEXT=ann@example.org", "JSON=1").stdout)
+    assert {task["id"] for task in listing["tasks"]} == set(wanted)
+    assert listing["tasks"][0].keys() == ListedTask.__annotations__.keys()
+    shown = json.loads(cluster.make("task-show", f"ID={other[:13]}", "JSON=1").stdout)
+    assert (shown["id"], shown["label"], shown["args"]) == (other, "WAITING", "(***)")
+
+    page.get_by_label("Select this page").check()
+    page.get_by_role("button", name="Revoke selected").click()
+    page.get_by_text("Revoke these 2 tasks?").wait_for()
+    browser.check_layout(page, "tasks-confirm")
+    with session.store(cluster.model) as store:
+        assert not revokes.has(store, wanted), "it is not confirmed yet"
+        browser.confirm(page, "Revoke")
+        assert [revokes.has(store, [task_id]) for task_id in (*wanted, other)] == [True, True, False]
+    commands = [entry["command"] for entry in json.loads(cluster.make("cluster-audit", "JSON=1").stdout)]
+    assert {"page:", "revoke", "task", *wanted} in [set(command.split()) for command in commands]
+
+
+@pytest.mark.gate
+def test_cancels_a_countdown_that_a_short_script_sent(
+    page: Page, cluster: LiveCluster, tmp_path: Path
+) -> None:
+    export(Producer(name="client"), ClusterFile.load(cluster.home / "client.json"), tmp_path)
+    script = f"import celery; print(celery.Celery().send_task('{ECHO}', ['order 1042'], countdown=7200).id)"
+    (task_id,) = stockcelery.run(script, tmp_path)
+    wait_for(page, "/tasks?state=delayed&search=1042", "1 listed of 1 delayed")
+    wait_for(page, f"/task/{task_id}", "○ DELAYED")
+    browser.check_layout(page, "task-delayed")
+    row = wait_for(page, "/tasks?state=delayed", "Due in 1h")
+    row.get_by_role("button", name="Revoke").click()
+    browser.confirm(page, "Revoke")
+    assert "REVOKED" in row.inner_text()
+    assert task_id in page.request.get("/tasks?state=revoked").text()
+    with page.expect_navigation():
+        row.get_by_role("link").click()
+    assert "REVOKED" in page.locator("h1").inner_text()
+
+
+@pytest.mark.gate
+def test_filters_by_error_name_and_period_and_pages_through_the_matches(page: Page, app: Celery) -> None:
+    for number in range(3):
+        app.send_task("tasks.probes.fail", [f"card {number} declined"])
+    path = "/tasks?search=RuntimeError+declined&state=failed&name=tasks.probes.fail"
+    rows = wait_for(page, f"{path}&since=1h&limit=2", "3 tasks.")
+    assert rows.count() == 2
+    with page.expect_navigation():
+        page.get_by_role("link", name="Older").click()
+    assert rows.count() == 1
+    wait_for(page, f"{path}&until={time.time() - 3_600:.0f}", "No task in the history matches")
+    wait_for(page, f"{path}&since=2027-01-02&until=2027-01-02", "the period is empty")
+    wait_for(page, f"{path}&since=soon", "neither an age nor a time")
+    wait_for(page, f"/task/{uuid.uuid4()}", "○ UNKNOWN")
+
+
+@pytest.mark.gate
+def test_flower_itself_receives_only_the_events_of_workers(page: Page, app: Celery) -> None:
+    wait_for(page, f"/tasks?search={app.send_task(ECHO).id}&state=succeeded", "1 task.")
+    (node,) = eventually(lambda: page.request.get("/workers?json=1").json()["data"], what="a node is known")
+    assert not [counter for counter in node if counter.startswith("task-")]
+
+
+def test_a_viewer_searches_but_cannot_revoke(
+    page: Page, cluster: LiveCluster, app: Celery, login: tuple[str, str, str], tmp_path: Path
+) -> None:
+    task_id = app.send_task(ECHO, ["viewed"], queue="io").id
+    wait_for(page, "/tasks?search=viewed", "1 task.")
+    with browser.viewer(cluster, login, tmp_path) as viewer:
+        listing = viewer.get("tasks?search=viewed").text
+        assert f'href="/view/task/{task_id}"' in listing
+        assert 'method="post"' not in listing
+        assert viewer.get(f"api/task/info/{task_id}").json()["state"] == "PENDING"
+        browser.assert_refused(viewer, "tasks", id=task_id)
+
+
+def test_a_purged_task_is_not_shown_as_waiting(page: Page, cluster: LiveCluster, app: Celery) -> None:
+    task_id = app.send_task(ECHO, queue="io").id
+    with session.operator_app(cluster.model).connection_for_write() as connection:
+        connection.default_channel.queue_purge("io")
+    assert "UNKNOWN" in wait_for(page, f"/tasks?search={task_id}", "Last seen WAITING").inner_text()
+    wait_for(page, f"/task/{task_id}", "○ UNKNOWN")
+
+
+def test_a_search_says_if_the_size_limit_has_shortened_its_period(page: Page, cluster: LiveCluster) -> None:
+    def warns(query: str) -> bool:
+        return "raise history_max_mib" in page.request.get(f"/tasks?search=nobody{query}").text()
+
+    assert not warns("")
+    now = time.time()
+    with closing(sqlite3.connect(cluster.home / "flower/state" / schema.FILE)) as database:
+        with database:
+            database.execute("UPDATE progress SET since = ?, pruned = ?", (now - 7_200, now - 3_600))
+        assert warns("")
+        assert not warns("&since=30m")
+        with database:
+            database.execute("UPDATE progress SET pruned = 0")
+
+
+def test_the_commands_say_what_is_wrong(cluster: LiveCluster, app: Celery) -> None:
+    assert "there is no state" in cluster.make("task-search", "STATE=late", code=2).stderr
+    result = app.send_task(ECHO)
+    result.get(timeout=WAIT_TIMEOUT)
+    with cluster.without("flower"):
+        assert (
+            "history is unavailable"
+            in cluster.make("task-search", code=ClusterUnreachableError.exit_code).stderr
+        )
+        shown = cluster.make("task-show", f"ID={result.id}")
+    assert "SUCCESS" in shown.stdout
+    assert "Only the result store was read" in shown.stdout + shown.stderr

@@ -1,0 +1,1 @@
+"""Submitting tasks and reading their results."""

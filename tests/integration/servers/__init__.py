@@ -1,0 +1,1 @@
+"""The broker and the result store: permissions, certificates and existing servers."""

@@ -1,0 +1,1 @@
+"""Comparisons with stock Celery, its own test suite, and its other versions."""

@@ -1,0 +1,1 @@
+"""Users' apps and frameworks: their settings, `check`, `init`, `dev` and the pytest plugin."""

@@ -1,0 +1,1 @@
+"""Worker nodes: pools, batches, limits, pauses, control commands and sizes."""

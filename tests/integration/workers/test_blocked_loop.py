@@ -1,0 +1,169 @@
+"""A node whose task blocks the main process keeps its tasks, and the status names the task."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, group
+
+from clusterkit.ops.config.roles import worker
+from clusterkit.ops.inventory.model import WorkerNode
+from clusterkit.ops.remote import session
+from clusterkit.runtime.contract import hangs
+from clusterkit.runtime.contract.store_keys import HANGS, LEASES
+from tests.support.clusters import everypool
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import Workers
+from tests.support.harness import BIN, WAIT_TIMEOUT, eventually
+from tests.support.lab.labcluster import MEASUREMENTS
+from tests.support.servers.postgres import postgres
+
+QUEUES = [f"q{number}" for number in range(7)]
+LIVE = {
+    "queues": {name: {} for name in ("default", "cpu", "io", *QUEUES)},
+    "worker_nodes": [*everypool.LIVE["worker_nodes"], *({"name": name, "queues": [name]} for name in QUEUES)],
+}
+pytestmark = pytest.mark.live_services()
+GREEN = ("gevent", "eventlet")
+#: The lowest `watchdog_timeout`. RabbitMQ closes a silent connection after 1.5 times as long at most.
+TIMEOUT = 20
+Start = Callable[..., Workers]
+
+
+@pytest.fixture
+def store(cluster: LiveCluster) -> Iterator[Any]:
+    with session.store(cluster.model) as store:
+        store.delete(HANGS)
+        yield store
+
+
+@pytest.fixture
+def start(cluster: LiveCluster, tmp_path: Path) -> Iterator[Start]:
+    """Start a worker on a queue of its own, with the options and variables that its inventory keys give."""
+    queues = iter(QUEUES)
+
+    def start(pool: str, **keys: Any) -> Workers:
+        queue = next(queues)
+        (tmp_path / queue).mkdir()
+        workers = Workers(cluster, queue, tmp_path / queue, "blockingapp")
+        stack.callback(workers.close)
+        node = WorkerNode.model_validate({"name": queue, "queues": [queue], "pool": pool, **keys})
+        file = worker.node_file(cluster.model, node)
+        variables = file.environment | {"PYTHONPATH": f"{workers.folder}/modules:{tmp_path}/packages"}
+        workers.launch("blockingapp", *file.options, f"--concurrency={node.concurrency_on(1)}", **variables)
+        return workers
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+def name_of(workers: Workers) -> str:
+    (name,) = workers.nodes
+    return name
+
+
+def starts(workers: Workers) -> list[int]:
+    """Return how often each task has started."""
+    return list(Counter((workers.folder / "runs").read_text().split()).values())
+
+
+@pytest.mark.gate
+def test_a_blocked_node_keeps_its_task_and_a_frozen_one_is_killed(
+    cluster: LiveCluster, app: Celery, store: Any, start: Start, tmp_path: Path
+) -> None:
+    blocked = [start(pool, watchdog_timeout=TIMEOUT) for pool in GREEN]
+    frozen = start("threads", watchdog_timeout=TIMEOUT)
+    results = [app.send_task("block", [str(tmp_path / "go")], queue=node.queue) for node in blocked]
+    frozen.wait_until_ready(name_of(frozen))
+    app.send_task("hold_gil", [600], queue=frozen.queue)
+    eventually(
+        lambda: {hang.node for hang in hangs.read(store) if hang.seconds > 46} >= set(map(name_of, blocked)),
+        what="the blocks have outlasted the watchdog, the heartbeats and the leases",
+        needs=[node.nodes[name_of(node)] for node in blocked],
+        every=1,
+    )
+    frozen.join(name_of(frozen))
+    (leases,) = store.keys(f"{LEASES}*:leases")
+    assert store.zcount(leases, time.time() * 1_000, "+inf") == len(blocked)
+    status = cluster.status()
+    (tmp_path / "go").touch()
+    for node, result in zip(blocked, results, strict=True):
+        assert f"{node.queue}@localhost: task block has been blocking its event loop" in str(
+            status["problems"]
+        )
+        result.get(timeout=WAIT_TIMEOUT)
+        app.send_task("hold_gil", [0], queue=node.queue).get(timeout=WAIT_TIMEOUT)
+        assert starts(node) == [1, 1]
+        assert "in block_until" in node.log(name_of(node))
+        assert node.log(name_of(node)).count("] received") == 2, "a lost connection would redeliver the task"
+    assert f"had been unresponsive for {TIMEOUT} s while it ran hold_gil" in str(status["remarks"])
+
+
+@pytest.mark.gate
+def test_the_heartbeat_timeout_follows_the_watchdog_timeout(cluster: LiveCluster, start: Start) -> None:
+    start("threads", watchdog_timeout=400)
+    path = f"vhosts/{cluster.name}/connections"
+    eventually(
+        lambda: 200 in [connection.get("timeout") for connection in cluster.shared.api.query(path)],
+        what="the broker has accepted the timeout",
+        every=1,
+    )
+
+
+@pytest.mark.long
+def test_a_task_may_block_its_node_until_its_time_limit(
+    app: Celery, store: Any, start: Start, tmp_path: Path
+) -> None:
+    gate = str(tmp_path / "go")
+    spared = {
+        "block": start("solo", watchdog_timeout=TIMEOUT),
+        "block_async": start("asyncio", watchdog_timeout=TIMEOUT),
+    }
+    results = [app.send_task(task, [gate], queue=node.queue) for task, node in spared.items()]
+    eventually(lambda: all(map(starts, spared.values())), what="the tasks run")
+    overdue = start("gevent", watchdog_timeout=TIMEOUT, time_limit=5)
+    app.send_task("block", [gate], queue=overdue.queue)
+    overdue.join(name_of(overdue))
+    Path(gate).touch()
+    for result in results:
+        result.get(timeout=WAIT_TIMEOUT)
+    assert {(hang.kind, hang.node, *hang.tasks) for hang in hangs.read(store)} == {
+        ("blocked", name_of(spared["block_async"]), "block_async"),
+        ("blocked", name_of(overdue), "block"),
+        ("killed", name_of(overdue), "block"),
+    }
+
+
+@pytest.mark.long
+def test_tasks_with_a_blocking_driver_start_once_with_default_settings(
+    app: Celery, start: Start, tmp_path: Path
+) -> None:
+    install = ["pip", "install", "--quiet", "--python", sys.executable, "--target", f"{tmp_path}/packages"]
+    subprocess.run([BIN / "uv", *install, "psycopg2-binary"], check=True)
+    with postgres() as database:
+        short = app.signature("query", [database.url, 1, 0.6])
+        cases = [("threads", "the GIL for 70 s", [app.signature("hold_gil", [70])])]
+        for pool in GREEN:
+            cases.append((pool, "100 queries of 0.6 s", [short] * 100))
+            for seconds in (50, 190):  # the second outlasts the watchdog and the heartbeats
+                call = app.signature("query", [database.url, 0, seconds])
+                cases.append((pool, f"a query of {seconds} s", [call]))
+        sent = []
+        for pool, title, calls in cases:
+            node = start(pool)
+            results = group(call.clone(queue=node.queue) for call in calls).delay()
+            sent.append((f"{pool}, {title}", node, results))
+        for title, node, results in sent:
+            results.get(timeout=190 + WAIT_TIMEOUT)
+            MEASUREMENTS.append(f"{title}: {sum(starts(node))} starts")
+            app.send_task("hold_gil", [0], queue=node.queue).get(timeout=WAIT_TIMEOUT)
+            assert starts(node) == [1] * (len(results) + 1), title
+            assert "Connection to broker lost" not in node.log(name_of(node)), title

@@ -1,0 +1,162 @@
+"""A pause under load, through restarts and deployments. The `ledger` app records every start of a task."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from clusterkit.ops.operations import pause
+from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from tests.support.clusters.load import SOURCE, Load, has_started, new_version
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.lab.labcluster import MEASUREMENTS
+
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
+NODES: list[dict[str, Any]] = [
+    {"name": "both", "queues": ["default", "work"], "concurrency": 2, "prefetch_multiplier": 8},
+    {"name": "only", "queues": ["work"], "pool": "threads", "concurrency": 2, "prefetch_multiplier": 4},
+]
+DELIVERY_LIMIT = 2
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
+
+
+def settings(source: Path, *more: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "app_source": str(source),
+        "celery_app": "ledger.app:app",
+        "queues": {"default": {}, "work": {"delivery_limit": DELIVERY_LIMIT}},
+        "worker_nodes": [*NODES, *more],
+        "canary": {"seconds": 10},
+    }
+
+
+@pytest.fixture(scope="module")
+def cluster(shared: LocalCluster, source: Path) -> LocalCluster:
+    shared.ensure_deployed(**settings(source))
+    return shared
+
+
+def pause_until_idle(cluster: LocalCluster) -> None:
+    """Pause the queue, and wait for its running tasks."""
+
+    def is_idle() -> bool:
+        outcome = pause.pause(cluster.model, "work", "a test", print, WAIT_TIMEOUT)
+        outcome.raise_if_unconfirmed(cluster.model)
+        return not any(node.running for node in outcome.nodes)
+
+    eventually(is_idle, what="the running tasks finish", cluster=cluster)
+
+
+def used_deliveries(cluster: LocalCluster) -> list[int]:
+    """Return each waiting message's ``x-delivery-count``. Looking at the messages uses one delivery."""
+    with transport.connected(cluster.model) as connection, connection.channel() as channel:
+        messages = list(iter(lambda: channel.basic_get("work"), None))
+    return [message.headers.get("x-delivery-count", 0) for message in messages]
+
+
+@pytest.mark.release
+def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster, source: Path) -> None:
+    with Load(cluster, queue="work", rate=1) as load:
+        for _ in range(200):  # a backlog, so that the nodes have prefetched messages
+            load.send(0.3)
+        eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
+        done = json.loads(cluster.make("queue-pause", "QUEUE=work", "REASON=a test", "JSON=1").stdout)
+        at_return = len(load.count("start"))
+        pause_until_idle(cluster)
+        started = len(load.count("start"))
+        assert started - at_return <= sum(node["running"] for node in done["nodes"])
+
+        cluster.make("cluster-restart")
+        new_version(source, "two")
+        cluster.make("cluster-release")
+        cluster.settings(**settings(source, {"name": "new", "queues": ["work"], "pool": "gevent"}))
+        cluster.up()
+        cluster.make("host-drain", "HOST=localhost", "FORCE=1")
+        cluster.make("host-undrain", "HOST=localhost")
+        assert "paused" in cluster.make("cluster-status", "PROBE=1").stdout
+        assert "queue work was paused by" in cluster.make("cluster-status").stdout
+    assert len(load.count("start")) == started
+    counts = used_deliveries(cluster)
+    assert len(counts) >= load.sent - started  # a publish that the broker's restart interrupted is repeated
+    assert not any(counts)
+    eventually(lambda: cluster.waiting("work") == len(counts), what="the messages are back", cluster=cluster)
+
+    cluster.make("queue-resume", "QUEUE=work")
+    eventually(load.done, what="all tasks finish", cluster=cluster, every=1)
+    nodes = {each.node.partition("@")[0].partition(".")[0] for each in load.executions()}
+    assert nodes == {"both", "only", "new"}
+    MEASUREMENTS.append(
+        f"pause: {load.sent} sent, {started} started before the pause ({started - at_return} recorded after"
+        f" the command returned), {len(counts)} waited with {sum(counts)} deliveries used,"
+        f" {len(load.lost())} lost, {len(load.twice())} started twice"
+    )
+
+
+def test_repeated_pauses_dead_letter_no_task(cluster: LocalCluster) -> None:
+    dead, load = cluster.waiting(DEAD_LETTERS), Load(cluster, queue="work")
+    for _ in range(60):
+        load.send(2)  # longer than a pause takes, so the same few tasks are prefetched again and again
+    for _ in range(4 * DELIVERY_LIMIT):
+        pause.pause(cluster.model, "work", "a test", print).raise_if_unconfirmed(cluster.model)
+        pause.resume(cluster.model, "work", print).raise_if_unconfirmed(cluster.model)
+    eventually(load.done, what="all tasks finish", cluster=cluster, every=1)
+    assert (cluster.waiting(DEAD_LETTERS), load.twice()) == (dead, [])
+
+
+def test_a_node_consumes_nothing_until_it_can_read_the_pauses(cluster: LocalCluster) -> None:
+    operator: Celery = session.operator_app(cluster.model)
+    load, slot = Load(cluster, queue="work"), cluster.running_slot("worker-only")
+    pause_until_idle(cluster)
+    load.send(0)
+    with cluster.without("valkey"):
+        with cluster.without(slot):
+            pass
+        name = f"{slot.removeprefix('worker-')}@localhost"
+        stats = eventually(operator.control.inspect([name], limit=1).stats, what="the node is up")
+        assert not stats[name]["clusterkit_pauses"]["known"]
+        assert cluster.waiting("work") == 1
+    pause_until_idle(cluster)
+    assert used_deliveries(cluster) == [0]
+    with cluster.without(slot):
+        failed = cluster.make("queue-resume", "QUEUE=work", "TIMEOUT=1", code=7)
+        assert "only@localhost does not answer" in failed.stderr.replace(name, "only@localhost")
+    eventually(load.done, what="the task runs", cluster=cluster)
+    cluster.healthy()
+
+
+def test_the_drill_rolls_a_release_out_and_back_during_a_pause(cluster: LocalCluster) -> None:
+    run = cluster.make("drill", "DRILL=queues-paused", "JSON=1", "TASKS=30", "RATE=2", "SEED=1")
+    (outcome,) = json.loads(run.stdout)["outcomes"]
+    ledger = outcome["ledger"]
+    assert ledger["confirmed"] == ledger["sent"] >= 30
+    assert (ledger["lost"], ledger["results_missing"]) == ([], 0)
+    MEASUREMENTS.append(f"drill queues-paused: {ledger['confirmed']} confirmed, 0 lost")
+
+
+def test_a_release_that_cannot_pause_is_refused_or_named(cluster: LocalCluster, source: Path) -> None:
+    untested = ["celery==5.4.0", "kombu==5.4.2", "redis==5.2.1"]
+    cluster.variables.write_text(f"{cluster.variables.read_text()}dependency_overrides: {untested}\n")
+    cluster.deployed = ""
+    assert "error untested-celery" in cluster.make("cluster-release", code=8).stderr
+    cluster.variables.write_text(f"{cluster.variables.read_text()}accepted_findings: [untested-celery]\n")
+    pause_until_idle(cluster)
+    assert "cannot pause a queue" in cluster.make("cluster-release", code=8).stderr
+    cluster.make("queue-resume", "QUEUE=work")
+    cluster.make("cluster-release")
+    try:
+        failed = cluster.make("queue-pause", "QUEUE=work", "REASON=a test", code=7)
+        assert "@localhost cannot pause a queue" in failed.stderr
+        assert any("queue work is paused, but" in problem for problem in cluster.status()["problems"])
+    finally:
+        cluster.make("queue-resume", "QUEUE=work")

@@ -1,0 +1,115 @@
+"""Generates docs/celery-workarounds.md, the list of patches that clusterkit applies to Celery."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from clusterkit.runtime.compat.registry import PATCHES
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery-workarounds.md"
+_HEADER = """\
+# Patches to Celery and other libraries
+
+These monkey patches complement the [extensions](celery-extensions.md). A process fails at start-up if a
+library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only the app
+launcher. "Producer" includes workers; "consumer" excludes
+stock workers.
+
+A script in `findings/` shows a bug without clusterkit. Raise its pinned versions: it fails once the bug is
+fixed. Delete a patch when no supported version needs it.
+
+`make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py` and
+`tests/tools/patchtable.py`.
+
+## In the runtime library
+
+| Without the patch | Seen with | Applied in | Function | Evidence | Test |
+| --- | --- | --- | --- | --- | --- |
+"""
+#: The patches that cannot use the registry. `test_workarounds.py` looks for any that are missing here.
+OTHERS = """
+## In a program that uses `celery.env`
+
+The [exported loader](howto/producers.md) patches the program's own process, such as your web server. If a
+target is missing or has other leading parameters, it patches nothing, and raises an error that names the
+target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
+
+| Target | Purpose |
+| --- | --- |
+| `Router.route` | Use the deployed release's routes, refuse unknown queues, and publish as mandatory. |
+| `AMQP.Queues` | Use the cluster's queues instead of `task_queues`. |
+| `AMQP._create_task_sender` | Describe the task's parameters in a header, and apply `priority_order`. |
+| `base.calculate_routing_key` | Round a delay up to 1 s, and refuse one over 8.5 years. From Celery 5.5 on. |
+| `Control.broadcast` | Send revokes and inspections without access to the control exchange. |
+| `Channel.prepare_message` | Carry a call's custom options in a header. |
+| `Channel.queue_declare` | Declare the cluster's queues passively, as the producer's permissions require. |
+| `channel.error_for_code` | Name the inventory key that grants a refused queue. |
+
+## In the command
+
+| Target | Purpose | If the target has changed |
+| --- | --- | --- |
+| `socket.connect` | Reach the servers through SSH if there is no direct route. | Skipped with a warning \
+if another library has replaced it. |
+| `socket.getaddrinfo` | Accept a server's name that only the hosts can resolve. | Skipped together with \
+`socket.connect`. Otherwise it wraps the function that it found. |
+
+## In Ansible
+
+| Target | Purpose | If the target has changed |
+| --- | --- | --- |
+| `_CachedModule.dump`, and the folder `ansiballz_cache` | [Keep the modules' archives]\
+(decisions/0022-module-cache.md) between runs. | Skipped with a warning. |
+| Ansible's `__init__.py` in each archive | Added code unpacks the archive on the host, so that Python \
+caches its bytecode. It runs as the module's user, usually root. | The task fails. |
+| `PlaybookCLI.ask_passwords` | A subclass loads common plugins before Ansible forks. | Skipped with a \
+warning. |
+| The callback `v2_playbook_on_play_start` | Call `sys.exit` after an unreachable host in a play with \
+`any_errors_fatal`. | Ansible warns that the callback has failed. |
+| `dataclasses._is_type` | Define this name, which Ansible reads and Python 3.15 lacks. Also in the command \
+and in modules. | An existing value is never replaced. |
+
+## In Flower
+
+| Target | Purpose | If the target has changed |
+| --- | --- | --- |
+| `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), in place of Flower's own. | \
+Flower does not start. |
+| `flower.urls.settings` | Load the kit's templates beside Flower's. | Flower does not start. |
+| Flower's templates | Add tabs, styles and the banner; omit unused scripts. | The edit is skipped with a \
+warning. Without the file, Flower does not start. |
+
+## Process-wide settings
+
+These use public interfaces, and replace no code.
+
+| Setting | Process | Purpose |
+| --- | --- | --- |
+| `gc.set_threshold` | The command, Ansible and its modules | Collect garbage less often. |
+| `gc.freeze` | Workers and the scheduler; short-lived processes at exit | Skip existing objects in later \
+collections. |
+| `sys.setswitchinterval` | Flower | Keep actions responsive during a burst of events. |
+| `AsyncHTTPClient.configure` | Flower | Trust the CA of the broker's HTTP API. |
+| Celery's `revoked.maxlen` | Workers | Limit the number of revoked ids that a node lists. |
+"""
+
+
+def _link(evidence: str) -> str:
+    if "#" in evidence:  # GitHub redirects if the number is that of a pull request
+        return f"[{evidence.partition('/')[2]}](https://github.com/{evidence.replace('#', '/issues/')})"
+    return f"`{evidence}`" if evidence.startswith("findings/") else evidence
+
+
+def document() -> str:
+    """Return the Markdown text of docs/celery-workarounds.md, which lists clusterkit's patches to Celery."""
+    rows = []
+    for patch in PATCHES:
+        roles = ", ".join(str(role.name).lower().replace("_", " ") for role in patch.roles)
+        evidence = ", ".join(map(_link, patch.evidence))
+        cells = (patch.fixes, patch.versions, roles, f"`{patch.function}`", evidence, f"`{patch.test}`")
+        rows.append(f"| {' | '.join(cells)} |\n")
+    return _HEADER + "".join(rows) + OTHERS
+
+
+if __name__ == "__main__":
+    PAGE.write_text(document(), encoding="utf-8")

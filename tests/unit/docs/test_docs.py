@@ -1,0 +1,176 @@
+"""The links, paths, modules, functions and packages that the documentation names exist."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import tomllib
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from packaging.version import Version
+
+from clusterkit.runtime import __version__
+from tests.tools.reference import ROOT
+
+DOCS = ROOT / "docs"
+INDEX = DOCS / "README.md"
+CHANGES = ROOT / "CHANGELOG.md"
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "ansible/README.md",
+    ROOT / "tasks/README.md",
+    *sorted(DOCS.glob("**/*.md")),
+]
+
+CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
+INLINE_CODE = re.compile(r"`([^`\n]+)`")
+LINK = re.compile(r"\]\(([^)\s]+)\)")
+HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
+#: A path of this repository in backticks, maybe with a line or a name behind it; not one with a placeholder.
+FOLDERS = "ansible|clients|compose|deploy|docs|requirements|tasks|tests"
+REPOSITORY_PATH = re.compile(rf"((?:{FOLDERS})/[\w./-]*)(?:::?[\w:]+)?")
+#: clusterkit.ops.operations.deploy.up:up, or without the first word, as in the architecture page.
+MODULE = re.compile(r"(?<![\w./-])(?:clusterkit\.)?((?:ops|runtime)(?:\.\w+)+(?::\w+(?:\.\w+)*)?)(?![\w/])")
+#: A line of a package diagram: a package that imports another, or a package alone.
+ARROW = re.compile(r"^ *(?!end$)\b(\w+)(?: --> (\w+))?$", re.MULTILINE)
+
+
+def _name(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+def _links(page: Path) -> Iterator[tuple[Path, str]]:
+    """Yield the file and the anchor of every link to another page of the repository."""
+    text = INLINE_CODE.sub("", CODE_BLOCK.sub("", page.read_text(encoding="utf-8")))
+    for target in LINK.findall(text) + re.findall(r'<a href="(.+?)"', text):
+        if not re.match(r"[a-z]+:", target):
+            path, _, anchor = target.partition("#")
+            yield (page.parent / path).resolve() if path else page, anchor
+
+
+def _anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings as GitHub makes them."""
+    found: Counter[str] = Counter()
+    anchors = set()
+    for heading in HEADING.findall(CODE_BLOCK.sub("", page.read_text(encoding="utf-8"))):
+        text = re.sub(r"\]\([^)]*\)", "", heading).lower()
+        anchor = re.sub(r"[^\w -]", "", text).strip().replace(" ", "-")
+        anchors.add(f"{anchor}-{found[anchor]}" if found[anchor] else anchor)
+        found[anchor] += 1
+    return anchors
+
+
+def _is_defined(name: str) -> bool:
+    """Return whether a module of clusterkit, or a name in one, exists. The code is read, not imported."""
+    parts = name.replace(":", ".").split(".")
+    place = ROOT / "deploy" / "clusterkit"
+    while parts and (place / parts[0]).is_dir():
+        place /= parts.pop(0)
+    if parts and (place / f"{parts[0]}.py").is_file():
+        place /= f"{parts.pop(0)}.py"
+    else:
+        place /= "__init__.py"
+    text = place.read_text(encoding="utf-8") if place.is_file() else ""
+    defines = r"^ *(?:(?:def|class) {0}\b|{0}(?:: .+)? = |from .+ import .*\b{0}\b)"
+    return all(re.search(defines.format(part), text, re.MULTILINE) for part in parts)
+
+
+@pytest.mark.parametrize("page", [*PAGES, CHANGES], ids=_name)
+def test_every_link_leads_to_a_file_and_a_heading_that_exist(page: Path) -> None:
+    wrong = []
+    for path, anchor in _links(page):
+        if not path.exists() or (anchor and anchor not in _anchors(path)):
+            wrong.append(f"{path.relative_to(ROOT)}#{anchor}")
+    assert wrong == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=_name)
+def test_every_path_that_is_named_exists(page: Path) -> None:
+    text = CODE_BLOCK.sub("", page.read_text(encoding="utf-8"))
+    named = [REPOSITORY_PATH.fullmatch(code) for code in INLINE_CODE.findall(text)]
+    assert [match[1] for match in named if match and not (ROOT / match[1]).exists()] == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=_name)
+def test_every_module_and_function_that_is_named_exists(page: Path) -> None:
+    named = MODULE.findall(page.read_text(encoding="utf-8"))
+    assert [name for name in named if not _is_defined(name)] == []
+
+
+def test_the_change_log_has_a_section_for_this_version() -> None:
+    sections = re.findall(r"^## (\S+)", CHANGES.read_text(encoding="utf-8"), re.MULTILINE)
+    version, latest = Version(__version__), Version(sections[1])
+    assert sections[0] == "Unreleased"
+    assert version > latest if version.is_devrelease else version == latest
+
+
+def test_every_promise_names_a_test_that_exists() -> None:
+    rows = re.findall(
+        r"^\| .+[.|] \| (.+) \|$", (DOCS / "promises.md").read_text(encoding="utf-8"), re.MULTILINE
+    )
+    files = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert rows
+    assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [
+        ("howto/migrate.md", "## Differences between"),
+        ("reference/status.md", "## What `healthy` has verified"),
+    ],
+)
+def test_every_row_of_a_guide_names_a_test_that_exists(page: str, heading: str) -> None:
+    section = (DOCS / page).read_text(encoding="utf-8").partition(heading)[2]
+    rows = re.findall(r"^\| .+\. \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)
+    files = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert rows
+    assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
+
+
+def test_the_index_links_every_page_once() -> None:
+    linked = Counter(path for path, _ in _links(INDEX) if path.parent.name != "images")
+    # The decisions are listed by an index of their own.
+    pages = {page for page in DOCS.glob("**/*") if page.suffix in {".md", ".txt"}} - {INDEX}
+    decisions = {page for page in pages if page.parent.name == "decisions"}
+    index_of_decisions = DOCS / "decisions" / "README.md"
+    assert linked == Counter((pages - decisions) | {index_of_decisions})
+    assert {path for path, _ in _links(index_of_decisions)} == decisions - {index_of_decisions}
+
+
+def test_the_index_and_the_sidebar_are_one_navigation_that_starts_with_installing() -> None:
+    nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("  - Home: README.md\n")[2]
+    sidebar = re.findall(r"- (.+?):?$", nav, re.MULTILINE)
+    entries = re.findall(r"^## (.+)|^- \[.+?\]\((.+?)\)", INDEX.read_text(encoding="utf-8"), re.MULTILINE)
+    assert [group or page for group, page in entries] == sidebar
+    assert sidebar[1] == "howto/install.md"
+
+
+def test_every_guide_that_the_product_names_exists() -> None:
+    pattern = r"docs/[a-z0-9/-]+\.md(#[a-z0-9_-]+)?"
+    command = ["git", "grep", "-hoE", pattern, "--", "ansible", "clients", "compose", "deploy", "tasks"]
+    named = {line.partition("#") for line in subprocess.check_output(command, cwd=ROOT, text=True).split()}
+    assert named
+    assert [
+        path + mark + anchor
+        for path, mark, anchor in named
+        if not (ROOT / path).exists() or (anchor and anchor not in _anchors(ROOT / path))
+    ] == []
+
+
+@pytest.mark.parametrize("package", ["clusterkit.ops", "clusterkit.runtime"])
+def test_the_architecture_shows_the_packages_and_the_imports_that_the_linter_allows(package: str) -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
+    layers = next(
+        contract["layers"] for contract in contracts["contracts"] if contract.get("containers") == [package]
+    )
+    layer_of = {name.strip(): number for number, layer in enumerate(layers) for name in layer.split("|")}
+    text = (DOCS / "architecture.md").read_text(encoding="utf-8")
+    picture = next(block for block in CODE_BLOCK.findall(text) if f"%% {package}\n" in block)
+    arrows = ARROW.findall(picture)
+    assert {name for arrow in arrows for name in arrow if name} == set(layer_of)
+    assert [(arrow, other) for arrow, other in arrows if other and layer_of[arrow] >= layer_of[other]] == []
