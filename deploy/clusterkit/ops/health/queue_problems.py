@@ -59,7 +59,10 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
         severity = Severity.REMARK if problem.is_remark else Severity.PROBLEM
         in_app = problem.rule == "unserved" and not problem.is_remark
         blocks = problem.name != FAILED  # no maintenance makes a full queue of failed tasks worse
-        yield Finding(problem.what, _advice(cluster, problem), severity, in_app=in_app, blocks=blocks)
+        advice = _advice(cluster, problem)
+        if problem.rule == "full" and problem.name in facts.paused:
+            advice = f"it is paused; run `{cluster.command('queue resume', problem.name)}`"
+        yield Finding(problem.what, advice, severity, in_app=in_app, blocks=blocks)
     for problem in health.of_stalls(queues, facts.reports.values(), facts.paused):
         advice = (
             f"check `{cluster.command('cluster logs')}`. If a new release hangs, run"

@@ -424,6 +424,18 @@ def test_due_tasks_wait_only_for_a_queue_that_may_refuse_them(ready: int, remark
     ]
 
 
+def test_advises_to_resume_a_full_queue_that_is_paused() -> None:
+    full = replace(QUEUES["cpu"], ready=101, settings={"max-length": 100})
+    app: Any = App(Control())
+    broker: Any = FakeBroker({**QUEUES, "cpu": full}, (NODE,), DECLARED)
+    store: Any = Store()
+    pause = pauses.Pause("cpu", "ann", "2026-12-29T15:00:00+00:00", "")
+    store[f"{pauses.PREFIX}cpu"] = json.dumps(pause.to_json())
+    status = status_of(CLUSTER, app, broker, store, lambda: Hosts(()))
+    (problem,) = (problem for problem in status.problems if "is full" in problem)
+    assert "clusterkit queue resume cpu" in problem
+
+
 def without(section: str, name: str) -> Declared:
     """Return the declared topology without one object."""
     return {**DECLARED, section: [item for item in DECLARED[section] if item.get("name") != name]}
