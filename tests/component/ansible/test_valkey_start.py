@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -161,6 +162,18 @@ def test_a_file_with_damage_in_its_middle_is_left_as_it_is_and_named(
     (problem,) = problems_with(served + done.stdout)
     assert named in problem
     assert problems_with(done.stdout + served) == [], "it has been repaired since"
+
+
+def test_the_guides_command_salvages_the_data_before_the_damage(server: Server) -> None:
+    intact = server.file.read_bytes()
+    middle = intact.index(b"*1\r\n", len(intact) // 2)
+    server.file.write_bytes(intact[:middle] + bytes(100) + intact[middle + 100 :])
+    guide = (resultstore.ROOT / "docs/troubleshooting.md").read_text()
+    (arguments,) = re.findall(r"valkey-check-aof (--fix \S+)", guide)
+    program = resultstore.program().removesuffix("server") + "check-aof"
+    subprocess.run([program, *arguments.split()], cwd=server.directory, input=b"y\n", check=True)
+    with server.running() as client:
+        assert 45 < client.dbsize() < 55
 
 
 def test_a_restarted_replica_cannot_be_promoted_until_it_has_the_masters_data(tmp_path: Path) -> None:
