@@ -4,7 +4,6 @@
 #   broker_bundle  the operator's own packages
 - name: Available versions
   hosts: brokers
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Query the available package

@@ -3,7 +3,6 @@
 #   broker_host  the host, which need not be in the inventory any more
 - name: Find the reachable hosts
   hosts: "brokers:{{ broker_host | default('nobody') }}"
-  gather_facts: false
   tasks:
     - name: Query the host
       ansible.builtin.ping:
@@ -26,7 +25,6 @@
 
 - name: Check that the broker is safe to remove
   hosts: brokers_that_stay
-  gather_facts: false
   any_errors_fatal: true
   vars: &leaving
     rabbitmq_leaving: rabbit-{{ cluster.name }}@{{ cluster.broker_name | regex_replace('^brokers', broker_host) }}
@@ -45,7 +43,6 @@
 
 - name: Stop the broker
   hosts: broker_that_leaves
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Stop the node of the host
@@ -55,7 +52,6 @@
 
 - name: Forget the broker
   hosts: brokers_that_stay
-  gather_facts: false
   any_errors_fatal: true
   vars: *leaving
   tasks:
@@ -66,7 +62,6 @@
 
 - name: Remove the broker's files
   hosts: broker_that_leaves
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Delete the node's data and commands

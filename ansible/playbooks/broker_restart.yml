@@ -8,7 +8,6 @@
 # All drained nodes are revived first: their queue members are offline, so no other node would be safe to stop.
 - name: Preparation
   hosts: brokers
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Revive a node that an interrupted run drained
@@ -26,7 +25,6 @@
 
 - name: Brokers
   hosts: brokers
-  gather_facts: false
   serial: 1
   # Stop at the first broker that does not restart.
   any_errors_fatal: true
@@ -45,7 +43,6 @@
 
 - name: Queues
   hosts: brokers[0]
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Enable the remaining feature flags and rebalance queue leaders

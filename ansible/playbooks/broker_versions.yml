@@ -3,7 +3,6 @@
 #   broker_bundle   the bundle, or empty
 - name: Versions
   hosts: brokers
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Query the node

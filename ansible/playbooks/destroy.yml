@@ -2,7 +2,6 @@
 # Stops every service and removes everything that the kit created on the hosts. Debian packages stay installed.
 - name: Destroy
   hosts: all
-  gather_facts: false
   tasks:
     - name: Stop and remove every service of the host
       ansible.builtin.include_role:

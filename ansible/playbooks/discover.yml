@@ -2,7 +2,6 @@
 # Measures each host's resources for discover_seconds. discover_processes maps host -> service name -> process id.
 - name: Resources
   hosts: all
-  gather_facts: false
   tasks:
     - name: Measure the host's resources
       host_resources:

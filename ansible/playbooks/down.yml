@@ -2,7 +2,6 @@
 # Stops every service, producers before consumers. Data stays on disk. Across hosts, that order needs separate plays.
 - name: Stop the schedulers
   hosts: schedulers
-  gather_facts: false
   tasks:
     - name: Stop the scheduler of the host
       ansible.builtin.include_role:
@@ -14,7 +13,6 @@
 
 - name: Stop the worker nodes
   hosts: workers
-  gather_facts: false
   tasks:
     - name: Stop the worker nodes of the host
       ansible.builtin.include_role:
@@ -26,7 +24,6 @@
 
 - name: Stop
   hosts: all
-  gather_facts: false
   tasks:
     - name: Stop every service of the host
       ansible.builtin.include_role:

@@ -2,7 +2,6 @@
 # Stops and disables the worker nodes of drained_host. `up` starts them again.
 - name: Stop the worker nodes
   hosts: "{{ drained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: List the services

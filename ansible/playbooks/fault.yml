@@ -3,7 +3,6 @@
 # The script of a lasting fault first schedules its own undo on the host.
 - name: Fault
   hosts: "{{ fault_scripts | default({}) | list }}"
-  gather_facts: false
   tasks:
     - name: Run the host's script
       ansible.builtin.shell:

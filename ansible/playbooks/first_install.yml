@@ -11,7 +11,6 @@
 
 - name: Release
   hosts: "{{ cluster_plays.release | default('workers:schedulers:monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   # The brokers must finish joining. After a failure, install.yml runs and reports it.
   ignore_errors: true # noqa: ignore-errors

@@ -3,7 +3,6 @@
 #   cluster_footprint   the shell command that lists them (clusterkit.ops.config.footprint)
 - name: Files
   hosts: "{{ cluster_plays.footprint | default('all') }}"
-  gather_facts: false
   tasks:
     # Raw for speed, as in status.yml.
     - name: List the kit's files

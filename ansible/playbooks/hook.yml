@@ -4,7 +4,6 @@
 #   cluster_hook_host   the host
 - name: Hook
   hosts: "{{ cluster_hook_host | default('workers[0]') }}"
-  gather_facts: false
   tasks:
     - name: Run the hook as the worker user
       ansible.builtin.include_role:

@@ -3,7 +3,6 @@
 #   maintained_host   the host
 - name: Safety checks
   hosts: "{{ maintained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Query the host
@@ -24,7 +23,6 @@
 
 - name: Safety checks
   hosts: results
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Wait until every result store is in sync
@@ -35,7 +33,6 @@
 
 - name: Safety checks
   hosts: "{{ maintained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Revive a broker that an interrupted run drained

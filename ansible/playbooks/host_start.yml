@@ -3,7 +3,6 @@
 # Variables: those of host_gates.yml.
 - name: Start the services
   hosts: "{{ maintained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   vars:
     __drained: "{{ inventory_hostname not in cluster.working_hosts }}"

@@ -3,7 +3,6 @@
 # Also waits for the nodes of an earlier release, which may still run tasks.
 - name: Stop the worker nodes
   hosts: "{{ maintained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Stop the worker nodes of the host
@@ -19,7 +18,6 @@
 
 - name: Stop the other services
   hosts: "{{ maintained_host | default('nobody') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Make the host's result store a replica

@@ -2,7 +2,6 @@
 # Reads each host's CA certificate, which identifies its cluster (clusterkit.ops.state.identity).
 - name: Identity
   hosts: all
-  gather_facts: false
   tasks:
     # Raw, because a blank host may have no Python. For `sleep`, see status.yml.
     - name: Read the host's CA certificate

@@ -5,7 +5,6 @@
 
 - name: Release
   hosts: "{{ cluster_plays.release | default('workers:schedulers:monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   roles:
     - role: release

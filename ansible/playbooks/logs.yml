@@ -2,7 +2,6 @@
 # Reads the service logs of each host. They are registered as service_read_logs.
 - name: Logs
   hosts: "{{ log_hosts | default('all') }}"
-  gather_facts: false
   tasks:
     - name: Query the host
       ansible.builtin.include_role:

@@ -2,7 +2,6 @@
 # Installs the Debian packages that servers and releases need.
 - name: Packages
   hosts: "{{ cluster_plays.packages | default('all') }}"
-  gather_facts: false
   any_errors_fatal: true
   roles:
     - role: packages

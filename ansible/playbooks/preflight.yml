@@ -3,6 +3,5 @@
 #   cluster_preflight_hosts   the hosts to check (default: all)
 - name: Preflight
   hosts: "{{ cluster_preflight_hosts | default('all') }}"
-  gather_facts: false
   roles:
     - role: preflight

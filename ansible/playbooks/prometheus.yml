@@ -2,7 +2,6 @@
 # Runs Prometheus and Alertmanager, or stops them if the inventory no longer has `prometheus: true`.
 - name: Monitoring
   hosts: "{{ cluster_plays.prometheus | default('monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Run Prometheus and Alertmanager

@@ -2,7 +2,6 @@
 # Runs the reverse proxy that adds TLS and security headers to Flower. A private cluster has none.
 - name: Proxy
   hosts: "{{ cluster_plays.proxy | default('monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Run the proxy in front of Flower

@@ -2,7 +2,6 @@
 # Lists the releases on each host. They are registered as release_listing.
 - name: Releases
   hosts: workers:schedulers:monitors
-  gather_facts: false
   tasks:
     - name: Query the host
       ansible.builtin.include_role:

@@ -3,7 +3,6 @@
 # Variables: those of servers.yml.
 - name: Find the services
   hosts: all
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Query the host
@@ -41,7 +40,6 @@
 
 - name: Restart
   hosts: all
-  gather_facts: false
   serial: 1
   # Stop at the first host whose services do not restart.
   any_errors_fatal: true

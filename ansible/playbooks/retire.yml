@@ -3,7 +3,6 @@
 #   cluster_retired   host -> `sets`, and `host`: the arguments of add_host, because the inventory may lack the host
 - name: Former services
   hosts: all
-  gather_facts: false
   tasks:
     - name: Select the hosts # noqa: args[module]
       ansible.builtin.add_host:
@@ -13,7 +12,6 @@
 
 - name: Former services
   hosts: retired
-  gather_facts: false
   tasks:
     # The address of a removed host may belong to another machine by now. For `sleep`, see status.yml.
     - name: Read the name of the host's cluster

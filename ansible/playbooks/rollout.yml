@@ -6,7 +6,6 @@
 - name: Worker nodes
   hosts: "{{ cluster_plays.worker | default('workers') }}"
   serial: "{{ cluster_rollout_sizes | default('100%') }}"
-  gather_facts: false
   any_errors_fatal: true
   roles:
     - role: worker
@@ -14,7 +13,6 @@
 # Only now: their replacements may have been in a later batch.
 - name: Removed nodes
   hosts: "{{ cluster_plays.worker | default('workers') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Stop the nodes that are no longer in the inventory
@@ -24,21 +22,18 @@
 
 - name: Scheduler
   hosts: "{{ cluster_plays.scheduler | default('schedulers') }}"
-  gather_facts: false
   any_errors_fatal: true
   roles:
     - role: scheduler
 
 - name: Flower
   hosts: "{{ cluster_plays.flower | default('monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   roles:
     - role: flower
 
 - name: Current release
   hosts: "{{ cluster_plays.release | default('workers:schedulers:monitors') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Switch to the release
@@ -48,7 +43,6 @@
 
 - name: Start-up check
   hosts: "{{ 'workers:schedulers' if cluster_cold_start | default(false) else cluster_plays.scheduler | default('schedulers') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Check the services that have started meanwhile

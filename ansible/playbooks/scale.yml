@@ -3,7 +3,6 @@
 #   cluster_sizes   the node's size file, by host (clusterkit.ops.config.roles.worker)
 - name: Sizes
   hosts: "{{ cluster_sizes | default({'workers': {}}) | list }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     # The directory exists, because the node is running.

@@ -8,7 +8,6 @@
 
 - name: Queues
   hosts: "{{ cluster_plays.queues | default('brokers') }},&brokers[0]"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Declare queues and users, and give each queue a member on every node

@@ -2,7 +2,6 @@
 # Waits for the servers of servers_start.yml, and restarts those with pending changes.
 - name: Store replicas
   hosts: "{{ cluster_plays.valkey | default('results') }}"
-  gather_facts: false
   any_errors_fatal: true
   serial: 1
   tasks:
@@ -16,7 +15,6 @@
 
 - name: Store master
   hosts: "{{ cluster_plays.valkey | default('results') }}"
-  gather_facts: false
   any_errors_fatal: true
   serial: 1
   tasks:
@@ -28,7 +26,6 @@
 
 - name: Broker ready
   hosts: "{{ cluster_plays.rabbitmq | default('brokers') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Wait for the nodes
@@ -39,7 +36,6 @@
 
 - name: Broker nodes
   hosts: "{{ cluster_plays.rabbitmq | default('brokers') }}"
-  gather_facts: false
   any_errors_fatal: true
   serial: 1
   tasks:

@@ -2,7 +2,6 @@
 # Starts the servers without waiting for the broker. servers_ready.yml must follow in the same run.
 - name: Network
   hosts: "{{ cluster_plays.host | default('all') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Configure host names and the firewall
@@ -13,7 +12,6 @@
 # Before the broker changes, so that a rejected setting leaves both servers as they were.
 - name: Store settings
   hosts: "{{ cluster_plays.valkey | default('results') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Try the settings
@@ -24,7 +22,6 @@
 # RabbitMQ takes about 10 s to boot. The result store starts meanwhile.
 - name: Broker
   hosts: "{{ cluster_plays.rabbitmq | default('brokers') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Run the nodes
@@ -33,7 +30,6 @@
 
 - name: Result store
   hosts: "{{ cluster_plays.valkey | default('results') }}"
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Run the servers

@@ -3,7 +3,6 @@
 # Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
-  gather_facts: false
   tasks:
     - name: Query the systemd units
       # One line, in case the login shell is csh. The time comes last, to detect truncated output: a busy sshd can lose

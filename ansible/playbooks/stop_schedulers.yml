@@ -2,7 +2,6 @@
 # Stops and disables the schedulers. `up` starts them again.
 - name: Schedulers
   hosts: schedulers
-  gather_facts: false
   tasks:
     - name: Stop the scheduler of the host
       ansible.builtin.include_role:

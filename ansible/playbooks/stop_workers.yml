@@ -2,7 +2,6 @@
 # Stops and disables all worker nodes, after their running tasks finish. `up` starts them again.
 - name: Worker nodes
   hosts: workers
-  gather_facts: false
   tasks:
     - name: Wait for the host's worker nodes to exit
       ansible.builtin.include_role:

@@ -3,7 +3,6 @@
 # Variables: those of servers.yml.
 - name: Broker secrets
   hosts: brokers
-  gather_facts: false
   any_errors_fatal: true
   tasks:
     - name: Start the nodes with the new secrets

@@ -3,7 +3,6 @@
 #   cluster_started   host -> the `pids` and `log_starts` that the module `services` has returned
 - name: Worker exits
   hosts: "{{ cluster_started | default({}) | list }}"
-  gather_facts: false
   tasks:
     - name: Check the worker nodes that have not answered
       service_control:

@@ -508,6 +508,7 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         # turns checking off for other projects must not do so here either.
         "ANSIBLE_HOST_KEY_CHECKING": "True",
         "ANSIBLE_SSH_HOST_KEY_CHECKING": "True",
+        "ANSIBLE_GATHERING": "explicit",  # as in ansible.cfg, which the shell's setting would override
         "PATH": path,
         # Many images set these two. The first makes Python read each Ansible module byte by byte; the
         # second makes it recompile the module for each local task.
