@@ -11,4 +11,3 @@
         upgrade: "{{ packages_upgrade }}"
         version: "{{ packages_version }}"
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
-        lock_timeout: "{{ packages_lock_timeout }}"

@@ -10,7 +10,6 @@
         state: inspected
         upgrade: "{{ packages_upgrade }}"
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
-        lock_timeout: "{{ packages_lock_timeout }}"
       register: packages_offer
 
   always:

@@ -10,8 +10,6 @@
         packages: "{{ packages_data.packages }}"
         services: "{{ __packages_services }}"
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
-        cache_valid_time: "{{ packages_cache_valid_time }}"
-        lock_timeout: "{{ packages_lock_timeout }}"
       register: packages_installed
 
   always:

@@ -9,7 +9,6 @@
         version: "{{ packages_version }}"
         services: "{{ __packages_services }}"
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
-        lock_timeout: "{{ packages_lock_timeout }}"
 
   always:
     - name: Remove the unpacked bundle

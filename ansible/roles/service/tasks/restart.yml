@@ -10,4 +10,3 @@
     home: "{{ service_home }}"
     services: "{{ service_names }}"
     state: restarted
-    timeout: "{{ service_start_timeout }}"

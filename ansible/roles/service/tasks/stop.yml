@@ -27,6 +27,5 @@
     - name: Terminate leftover processes
       leftover_processes:
         home: "{{ service_home }}"
-        timeout: "{{ service_leftover_timeout }}"
       when: service_set | default('') | length == 0 and service_names | length == 0
       register: service_leftovers

@@ -5,4 +5,3 @@
     home: "{{ service_home }}"
     set: "{{ service_set | default('') }}"
     state: started
-    timeout: "{{ service_start_timeout }}"
