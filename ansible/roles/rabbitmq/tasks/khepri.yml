@@ -1,11 +1,7 @@
 ---
 # All nodes must be up: an absent node would miss the migration.
 - name: Wait until all nodes are up, without alarms, and in sync
-  rabbitmq_gate:
-    state: restartable
-    commands: "{{ service_home }}/bin"
-    timeout: "{{ rabbitmq_restart_timeout }}"
-  args: "{{ rabbitmq_data.member }}"
+  ansible.builtin.import_tasks: gate.yml
   run_once: true # noqa: run-once[task]
 
 - name: Migrate the metadata to Khepri

@@ -20,10 +20,7 @@
     - not valkey_replicas_only or __valkey_queried.master != valkey_data.server.address
   block:
     - name: Fail over to another server
-      valkey_cluster:
-        state: replica
-      args: "{{ valkey_data.server }}"
-      when: valkey_data.replicated
+      ansible.builtin.import_tasks: failover.yml
 
     - name: Restart Valkey
       ansible.builtin.include_role:
@@ -37,9 +34,7 @@
         __valkey_pending: "{{ __valkey_pending | difference(['valkey']) }}"
 
 - name: Wait until the server has rejoined
-  valkey_cluster:
-    state: ready
-  args: "{{ valkey_data.server }}"
+  ansible.builtin.import_tasks: wait.yml
   when: "'valkey' not in __valkey_pending"
 
 - name: Record Sentinel's restart
