@@ -2,7 +2,7 @@
 """Ansible module: terminate a cluster's processes that are still running after the cluster was stopped.
 
 Finds the processes whose `CLUSTERKIT_HOME` is `home`, even if their supervisor has died, and returns them as
-`processes` (`pid`, `command`). The state `absent` sends SIGTERM to the top-level processes, and SIGKILL to
+`processes` (`pid`, `command`). Sends SIGTERM to the top-level processes, and SIGKILL to
 all that remain after `timeout` seconds.
 """
 
@@ -77,17 +77,14 @@ def main() -> None:
     module = AnsibleModule(
         argument_spec={
             "home": {"type": "path", "required": True},
-            "state": {"type": "str", "choices": ["listed", "absent"], "default": "absent"},
             "timeout": {"type": "int", "default": 10},
         },
         supports_check_mode=True,
     )
     home = os.path.realpath(module.params["home"])
-    if module.params["state"] == "listed" or module.check_mode:
+    if module.check_mode:
         leftovers = cluster_processes(home)
-        module.exit_json(
-            changed=module.params["state"] == "absent" and bool(leftovers), processes=as_result(leftovers)
-        )
+        module.exit_json(changed=bool(leftovers), processes=as_result(leftovers))
     leftovers, left = terminate(home, module.params["timeout"])
     if left:
         names = ", ".join(f"{process.pid} ({process.command[:60]})" for process in left)

@@ -24,24 +24,12 @@ if TYPE_CHECKING:
     from ansible.module_utils.basic import AnsibleModule
 
 # `node` and `members` are Erlang names: the host's node, and all nodes that should be in the cluster.
-# `remedies` is advice for error messages.
+# `remedies` is advice for error messages: how to `start`, `restart`, `remove` and `replace` a node.
 MEMBER: dict[str, Any] = {
     **CONNECTION,
     "node": {"type": "str", "required": True},
     "members": {"type": "list", "elements": "str", "required": True},
-    "remedies": {
-        "type": "dict",
-        "default": {},
-        "options": {
-            "start": {"type": "str", "default": "start the node on {host}"},
-            "restart": {"type": "str", "default": "restart the node on {host}"},
-            "remove": {"type": "str", "default": "rabbitmqctl forget_cluster_node {node}"},
-            "replace": {
-                "type": "str",
-                "default": "rabbitmqctl forget_cluster_node {node}, then start it without data",
-            },
-        },
-    },
+    "remedies": {"type": "dict", "required": True},
 }
 
 

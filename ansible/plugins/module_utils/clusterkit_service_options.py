@@ -45,7 +45,6 @@ SERVICE: dict[str, dict[str, Any]] = {
     "own_journal": _default(value=False),  # the journal namespace `clusterkit`, for an unbounded log volume
     "cpu_quota": _default("", unit_option="CPUQuota"),
     "cpu_affinity": _default("", unit_option="CPUAffinity"),
-    "memory_high": _default("", unit_option="MemoryHigh"),
     "memory_max": _default("", unit_option="MemoryMax"),
     "unit_settings": _default([], elements="str"),  # the last lines of [Service], so they override the others
 }

@@ -82,8 +82,8 @@ def test_a_shell_in_the_home_is_not_a_process_of_the_cluster(start: Start, tmp_p
 
 def test_terminates_and_reports_leftover_processes(start: Start, call: Call, tmp_path: Path) -> None:
     process = start("/bin/sleep", "1000", env=marked(tmp_path))
-    listed = call("leftover_processes", home=str(tmp_path), state="listed")
-    assert (listed["changed"], [p["pid"] for p in listed["processes"]]) == (False, [process.pid])
+    listed = call("leftover_processes", home=str(tmp_path), check_mode=True)
+    assert (listed["changed"], [p["pid"] for p in listed["processes"]]) == (True, [process.pid])
     result = call("leftover_processes", home=str(tmp_path))
     assert result["changed"] is True
     assert result["processes"] == [{"pid": process.pid, "command": "/bin/sleep 1000"}]

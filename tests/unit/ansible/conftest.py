@@ -71,7 +71,12 @@ def on_h1(call: Call, broker: Broker) -> Call:
             "url": f"http://127.0.0.1:{broker.server_address[1]}",
             "username": "operator",
             "password": "open-sesame",
-            "remedies": {"start": "start it", "remove": "remove {host}", "replace": "replace {host}"},
+            "remedies": {
+                "start": "start it",
+                "restart": "restart the node on {host}",
+                "remove": "remove {host}",
+                "replace": "replace {host}",
+            },
             "timeout": 1,
         }
         return call(name, **{**arguments, **more})

@@ -144,11 +144,6 @@ def test_reports_members_missing_from_inventory(run_module: Call) -> None:
     assert "remove h4" in message
 
 
-def test_default_remedies_name_rabbitmq_commands(run_module: Call) -> None:
-    message = run_module("startable", found=[with_data(H1, [*ALL, H4])], remedies={})["msg"]
-    assert message.endswith(f"rabbitmqctl forget_cluster_node {H4}")
-
-
 def test_data_of_another_cluster_is_refused(run_module: Call) -> None:
     assert (
         "contains the data of other nodes: rabbit-x@y"

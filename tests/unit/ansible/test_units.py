@@ -180,7 +180,6 @@ def test_systemd_analyze_accepts_the_unit() -> None:
         devices=["/dev/zero"],
         cpu_quota="150%",
         cpu_affinity="0-1",
-        memory_high="1G",
         memory_max="2G",
     )
     verify({"clusterkit-cpu.service": everything})

@@ -71,7 +71,6 @@ class Service(TypedDict, total=False):
     own_journal: bool
     cpu_quota: str
     cpu_affinity: str
-    memory_high: str
     memory_max: str
     unit_settings: list[str]
     handover: bool
