@@ -80,6 +80,15 @@ def _fields(option: Any) -> dict[str, Value] | None:
     return {f".{name}": _attribute(option, name) for name in names}
 
 
+def _serialized(value: Value) -> Value:
+    """Replace each instance that has a method `to_json` with that method's result, as `print_json` does."""
+    options: Value = []
+    for option in value:
+        method = getattr(option, "to_json", None)
+        options += _Call(method, {"self": [option]}).result() if method else [option]
+    return options
+
+
 def _merged(value: Value) -> dict[str, Value]:
     merged: dict[str, Value] = {}
     for option in value:
@@ -199,7 +208,7 @@ class _Call:
         value: Value = []
         for node in self._body:
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(printer.__name__):
-                value += self._read(node.args[0])
+                value += _serialized(self._read(node.args[0]))
             elif isinstance(node, ast.Call) and "as_json" in (keyword.arg for keyword in node.keywords):
                 (callee,) = self._read(node.func)
                 value += self._enter(callee, node).printed(printer)

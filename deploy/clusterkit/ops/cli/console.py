@@ -6,7 +6,8 @@ import json
 import os
 import sys
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 from rich.console import Console
@@ -22,11 +23,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 
-class _Serializable(Protocol):
-    def to_json(self) -> object: ...
-
-
-_Result = TypeVar("_Result", bound=_Serializable)
+_Result = TypeVar("_Result")
 
 
 class _PipeSafeConsole(Console):
@@ -50,8 +47,12 @@ stderr = _PipeSafeConsole(stderr=True)
 
 
 def print_json(value: Any) -> None:
-    """Print ``value`` as indented JSON."""
-    typer.echo(json.dumps(value, indent=2))
+    """Print ``value`` as indented JSON. A dataclass appears as its `to_json()`, or else as its fields."""
+    typer.echo(json.dumps(value, indent=2, default=_to_json))
+
+
+def _to_json(value: Any) -> Any:
+    return value.to_json() if hasattr(value, "to_json") else asdict(value)
 
 
 def print_result(
@@ -59,7 +60,7 @@ def print_result(
 ) -> None:
     """Print an operation's ``result`` as JSON, or as text by calling ``show``."""
     if as_json:
-        print_json(result.to_json())
+        print_json(result)
     else:
         show(cluster, result, stdout)
 

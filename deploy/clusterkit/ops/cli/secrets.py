@@ -25,7 +25,7 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     loaded = load(cluster, containers=True)
     secrets = variable_changes.secrets_of(loaded)
     if as_json:
-        print_json([secret.to_json() for secret in secrets])
+        print_json(secrets)
     elif secrets:
         views.show_secrets(loaded, secrets, stdout)
     else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from kombu.exceptions import OperationalError
@@ -60,10 +60,6 @@ class Outcome:
     changed: bool
     pause: Pause | None
     nodes: tuple[NodeState, ...]
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serialisable dict."""
-        return asdict(self)
 
     def raise_if_unconfirmed(self, cluster: Cluster) -> None:
         """Raise `ClusterUnhealthyError` if any worker node has not confirmed the queue's pause or resume."""

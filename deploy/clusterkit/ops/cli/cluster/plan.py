@@ -32,7 +32,7 @@ def plan(
     loaded = load(cluster)
     planned = plan.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
-        print_json(planned.to_json())
+        print_json(planned)
     else:
         verdict = f"no changes: cluster {loaded.name} is up to date, with release {planned.release}"
         if planned.changes:

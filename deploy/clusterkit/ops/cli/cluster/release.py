@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -120,7 +119,7 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
     loaded = load_deployed(cluster)
     releases = rollout.known(loaded)
     if as_json:
-        print_json([asdict(release) for release in releases])
+        print_json(releases)
     else:
         views.show_releases(loaded, releases, stdout)
 
@@ -129,6 +128,6 @@ def _show(rolled: RolloutResult, *, as_json: bool) -> None:
     from clusterkit.ops.operations.release import rollout
 
     if as_json:
-        print_json(asdict(rolled))
+        print_json(rolled)
     else:
         rollout.show(rolled, stdout)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load
 from clusterkit.ops.cli.waiting import locking
@@ -30,7 +28,7 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
     confirm_steps(operation.steps(loaded), "a takeover restarts the whole cluster", yes=yes)
     done = operation.take_over(loaded, stderr)
     if as_json:
-        print_json(asdict(done))
+        print_json(done)
         return
     how = "the interrupted takeover is complete" if done.resumed else f"the restart took {done.pause:.0f} s"
     print_line(

@@ -75,7 +75,7 @@ def resume(
 
 def _show(cluster: Cluster, outcome: Outcome, *, as_json: bool) -> None:
     if as_json:
-        print_json(outcome.to_json())
+        print_json(outcome)
         return
     numbers = ("running", "kept") if outcome.paused else ()
     table = new_table(f"Worker nodes of queue {outcome.queue}", "node", *numbers, "state", right=numbers)

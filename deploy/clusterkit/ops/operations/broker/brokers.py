@@ -6,7 +6,7 @@ The safety checks before and after each restart are in tasks/restart.yml of the 
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import broker_packages, bundle
@@ -56,10 +56,6 @@ class RestartResult:
     seconds: float
     kept: dict[str, str] = field(default_factory=dict)
     """Host -> version, for brokers that were already up to date."""
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serializable dict."""
-        return asdict(self)
 
 
 def restart(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -51,10 +51,6 @@ class Plan:
     release: str
     changes: list[Change]
     notes: list[str]
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the plan as a JSON-serializable dict."""
-        return asdict(self)
 
 
 def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> Plan:

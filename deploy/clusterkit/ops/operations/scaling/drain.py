@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -92,10 +92,6 @@ class Drained:
     broker: bool
     """Whether the host is one of several brokers."""
     seconds: float
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serializable dict."""
-        return asdict(self)
 
 
 class Nodes:

@@ -5,7 +5,7 @@ Neither step deploys or records anything. The services stay enabled, so a host t
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,10 +33,6 @@ class Maintained:
     host: str
     services: tuple[str, ...]
     seconds: float
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serializable dict."""
-        return asdict(self)
 
 
 def stop(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from celery.utils import uuid
@@ -94,10 +94,6 @@ class Tuning:
     seconds: float
     effects: tuple[str, ...] = ()
     slow_path: dict[str, dict[str, list[str]]] = field(default_factory=dict)
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serializable dict."""
-        return asdict(self)
 
 
 @dataclass(frozen=True)

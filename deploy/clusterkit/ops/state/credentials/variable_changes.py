@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hmac
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -86,10 +86,6 @@ class Secret:
     services: tuple[str, ...]
     since: str
     """When its current value was first deployed, in ISO 8601; empty if it is not deployed yet."""
-
-    def to_json(self) -> dict[str, object]:
-        """Return the fields as a JSON-serialisable dict."""
-        return asdict(self)
 
 
 def secrets_of(cluster: Cluster) -> list[Secret]:
