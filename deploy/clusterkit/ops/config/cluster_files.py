@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config.servers import CA_FILE, RESULT_MASTER, Servers
@@ -80,11 +80,6 @@ def exported(file: ClusterFile) -> ClusterFile:
     if file.store_ca_file is None:
         return replace(file, ca_file=file.ca_file and CA_FILE)
     return replace(file, ca_file=Path(file.ca_file).name, store_ca_file=Path(file.store_ca_file).name)
-
-
-def to_json(file: ClusterFile) -> dict[str, Any]:
-    """Return the connection settings in ``file`` as a JSON-serializable dict."""
-    return file.to_json()
 
 
 def text(cluster: Cluster, secrets: Secrets, role: str) -> str:

@@ -65,7 +65,7 @@ def test_one_result_host_needs_no_sentinel(inventory: Inventory) -> None:
 @pytest.mark.parametrize("role", ROLES_ON_HOSTS)
 def test_no_role_on_a_host_has_the_operators_password(role: str) -> None:
     file = cluster_files.cluster_file(loader.load("example", ROOT), SECRETS, role)
-    text = str(cluster_files.to_json(file))
+    text = str(file.to_json())
     assert "operator" not in text
 
 
@@ -103,7 +103,7 @@ def test_settings_of_a_newer_kit_are_ignored(tmp_path: Path) -> None:
     file = replace(
         cluster_files.cluster_file(loader.load("local", ROOT), SECRETS, "worker"), traces="http://a"
     )
-    content = cluster_files.to_json(file)
+    content = file.to_json()
     newer = {**content, "future": 1}
     (tmp_path / "cluster.json").write_text(json.dumps(newer))
     assert ClusterFile.load(tmp_path / "cluster.json") == file

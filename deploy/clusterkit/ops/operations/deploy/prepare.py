@@ -220,7 +220,7 @@ def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress:
         how,
         ready.built.id,
         ready.environment,
-        cluster_files.to_json(cluster_files.cluster_file(cluster, ready.keys.secrets, "worker")),
+        cluster_files.cluster_file(cluster, ready.keys.secrets, "worker").to_json(),
         progress,
         run,
     )
