@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Final
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from clusterkit.ops.state.credentials.pki import x509_name
 
 if TYPE_CHECKING:
     from clusterkit.ops.state.credentials.secrets import Secrets
@@ -23,7 +25,6 @@ _CA_NAME: Final = "clusterkit client CA"
 _START: Final = datetime(2025, 1, 1, tzinfo=UTC)
 #: "No well-defined expiration date" (RFC 5280, 4.1.2.5).
 _NEVER: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
-_MAX_COMMON_NAME: Final = 64
 
 
 def authority(secrets: Secrets) -> str:
@@ -54,8 +55,8 @@ def _certificate(
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     certificate = (
         x509.CertificateBuilder()
-        .subject_name(_name(name))
-        .issuer_name(_name(_CA_NAME))
+        .subject_name(x509_name(name))
+        .issuer_name(x509_name(_CA_NAME))
         .public_key(key.public_key())
         .serial_number(int.from_bytes(identifier.digest[:16]) + 1)
         .not_valid_before(_START)
@@ -64,7 +65,3 @@ def _certificate(
         .sign(_key(secrets, _CA_NAME), hashes.SHA256(), ecdsa_deterministic=True)
     )
     return certificate.public_bytes(serialization.Encoding.PEM).decode()
-
-
-def _name(common_name: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_MAX_COMMON_NAME])])

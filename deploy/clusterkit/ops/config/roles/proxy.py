@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.roles import flower
-from clusterkit.ops.config.roles.shapes import render, service_set
+from clusterkit.ops.config.roles.shapes import certificates, files_in, render, service_set
 from clusterkit.ops.config.servers import Servers
 
 if TYPE_CHECKING:
@@ -55,9 +55,7 @@ def _entry(cluster: Cluster, secrets: Secrets, pki: Pki, host: str) -> dict[str,
     users = sorted(secrets.flower.items()) if cluster.prometheus else []
     # A reload is enough for these files.
     files: list[File] = [
-        {"path": f"{directory}/tls/ca.pem", "content": pki.ca},
-        {"path": f"{directory}/tls/cert.pem", "content": pki.hosts[host].certificate},
-        {"path": f"{directory}/tls/key.pem", "content": pki.hosts[host].key},
+        *files_in(f"{directory}/tls", certificates(pki, host)),
         {"path": f"{directory}/users", "content": "\n".join(map(":{PLAIN}".join, users)) + "\n"},
         {
             "path": f"{directory}/nginx.conf",

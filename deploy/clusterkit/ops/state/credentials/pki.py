@@ -333,7 +333,7 @@ def _expiry(ca: Certificate, now: datetime) -> datetime:
 def _new_ca(now: datetime) -> Certificate:
     key = ec.generate_private_key(ec.SECP256R1())
     # The name must be unique: when two CAs are trusted, a verifier finds the issuer by name.
-    name = _name(f"clusterkit CA {now:%Y-%m-%d} {secrets.token_hex(4)}")
+    name = x509_name(f"clusterkit CA {now:%Y-%m-%d} {secrets.token_hex(4)}")
     builder = (
         _builder(name, key.public_key(), now, now + CA_LIFETIME)
         .issuer_name(name)
@@ -346,7 +346,7 @@ def _new_ca(now: datetime) -> Certificate:
 def _issue(name: str, identity: Identity, ca: Certificate, now: datetime) -> Certificate:
     key, issuer = ec.generate_private_key(ec.SECP256R1()), ca.parsed
     builder = (
-        _builder(_name(name), key.public_key(), now, _expiry(ca, now))
+        _builder(x509_name(name), key.public_key(), now, _expiry(ca, now))
         .issuer_name(issuer.subject)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -365,7 +365,8 @@ def _issue(name: str, identity: Identity, ca: Certificate, now: datetime) -> Cer
     return _signed(builder, key, ca.private_key())
 
 
-def _name(common_name: str) -> x509.Name:
+def x509_name(common_name: str) -> x509.Name:
+    """Return the subject that has only ``common_name``, cut to the longest length allowed."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_MAX_COMMON_NAME])])
 
 
