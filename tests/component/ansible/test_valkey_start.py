@@ -164,6 +164,13 @@ def test_a_file_with_damage_in_its_middle_is_left_as_it_is_and_named(
     assert problems_with(done.stdout + served) == [], "it has been repaired since"
 
 
+def test_does_not_start_empty_without_its_manifest(server: Server) -> None:
+    (server.directory / "appendonlydir/appendonly.aof.manifest").unlink()
+    done = subprocess.run(server.command, capture_output=True, text=True, timeout=60, check=False)
+    (problem,) = problems_with(done.stderr)
+    assert "appendonly.aof.manifest is missing" in problem
+
+
 def test_the_guides_command_salvages_the_data_before_the_damage(server: Server) -> None:
     intact = server.file.read_bytes()
     middle = intact.index(b"*1\r\n", len(intact) // 2)

@@ -24,6 +24,8 @@ _COUNT = re.compile(rb"(?:#[\w:]*\r\n)*\*(\d+)\r\n")
 _LENGTH = re.compile(rb"\$(\d+)\r\n")
 _INCOMPLETE_LINE = re.compile(rb"(?:#[\w:]*\r\n)*(?:[*$#][\w:]*\r?)?")
 _CHUNK = 1 << 20
+#: Bytes that a server's first start may have written before its manifest. Valkey 9.1 writes 89.
+_EMPTY_SNAPSHOT = 512
 
 
 def _written_size(data: mmap.mmap) -> int:
@@ -99,9 +101,13 @@ def trim(path: Path) -> str:
 
 
 def main() -> None:
-    """Trim the file that the server appends to. The server itself reports a missing or unreadable file."""
+    """Trim the file that the server appends to. Exit with 1 if the server would ignore its files."""
     manifest = _DIRECTORY / "appendonly.aof.manifest"
-    names = _INCREMENTAL.findall(manifest.read_text(errors="replace")) if manifest.exists() else []
+    if not manifest.exists():
+        if sum(path.stat().st_size for path in _DIRECTORY.glob("*")) > _EMPTY_SNAPSHOT:
+            sys.exit(f"{manifest} is missing, so the server would start empty and overwrite its files")
+        return
+    names = _INCREMENTAL.findall(manifest.read_text(errors="replace"))
     for path in (_DIRECTORY / name for name in names[-1:]):
         if path.exists() and path.stat().st_size and (message := trim(path)):
             sys.stdout.write(f"{message}\n")

@@ -23,6 +23,7 @@ _REFUSAL: Final = re.compile(
     r"(?:Bad file format|Unknown command .*|Unexpected end of file) reading the append only file [\w.-]*\w"
     r"|Error reading the RDB base file [\w.-]*\w|The append log file \S+ doesn't exist"
     r"|FATAL AOF MANIFEST FILE ERROR|Internal error in RDB reading.*|Duplicated key found in RDB file"
+    r"|appendonly\.aof\.manifest is missing"  # from the role's trim_aof.py
 )
 _READY: Final = "Ready to accept connections"
 #: Log lines to search. A damaged snapshot can end the server with a crash report of about 400.
