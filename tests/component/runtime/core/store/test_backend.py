@@ -482,6 +482,8 @@ FOR_NOBODY: list[tuple[Any, ...]] = [
     ("PSUBSCRIBE", "*"),
 ]
 ACTS = [(role, act) for role, acts in REFUSED.items() for act in acts + FOR_NOBODY]
+# A server raises its own `replica-priority` with this login, and an ACL cannot allow only one setting.
+ACTS.remove(("replication", ("CONFIG", "SET", "maxmemory", "1")))
 
 
 @pytest.mark.parametrize(
