@@ -40,6 +40,9 @@ _NOTIFICATION_DELIVERY_LIMIT: Final = 100
 #: Levels of delayed delivery: level n holds a message 2^n seconds (kombu's native_delayed_delivery).
 DELAY_BITS: Final = 28
 DELAY_EXCHANGE: Final = "celery_delayed_delivery"
+#: Routes every message to `OTHER_DUE`. It is RabbitMQ's second built-in headers exchange, because two
+#: clusters use nearly all of the 100 exchanges that Amazon MQ's smallest broker allows.
+OTHER_DUE_EXCHANGE: Final = "amq.match"
 #: The exchange that delayed messages are published to.
 DELAY_ENTRY: Final = f"celery_delayed_{DELAY_BITS - 1}"
 #: The start of the names of the temporary queues, and the policy, that test a broker (`health.preflight`).
@@ -276,8 +279,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
     sections = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
-            _exchange(DUE_EXCHANGE) | {"arguments": {"alternate-exchange": OTHER_DUE}},
-            _exchange(OTHER_DUE),
+            _exchange(DUE_EXCHANGE) | {"arguments": {"alternate-exchange": OTHER_DUE_EXCHANGE}},
             _exchange(notices.EXCHANGE),
             _exchange(inspection.REPLIES) | {"type": "direct"},
             *([_exchange(COMMANDS_EXCHANGE)] if cluster.external else ()),
@@ -297,7 +299,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             *_task_bindings(cluster),
             _binding(FAILED, FAILED, FAILED),
             *_delay_bindings(),
-            _binding(OTHER_DUE, OTHER_DUE, "#"),
+            _binding(OTHER_DUE_EXCHANGE, OTHER_DUE, "#"),
         ],
         "policies": [
             *(() if cluster.stock else (_queue_policy(cluster, name) for name in cluster.queues)),

@@ -35,7 +35,7 @@ _DELAY_CHAIN: Final = ("celery_delayed_27", "celery_delayed_26", "0.#")
 #: The source and destination of the bindings with which a stock worker, or one of 1.0.0rc2, sends due tasks
 #: straight to the task queues. The cluster's own route begins with a policy that has the source's name.
 _DIRECT_DELIVERY: Final = ("celery_delayed_delivery", "celery")
-_DUE_EXCHANGES: Final = ("celery_delayed_due", "celery_delayed_other")
+_DUE_EXCHANGES: Final = ("celery_delayed_due", "amq.match")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:

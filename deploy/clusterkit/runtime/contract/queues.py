@@ -25,7 +25,7 @@ DELAY_PREFIX: Final = "celery_delayed_"
 DELAY_EXCHANGE: Final = f"{DELAY_PREFIX}{DELAY_LEVELS - 1}"
 #: Routes a task whose delay has passed to its `due_queue`.
 DUE_EXCHANGE: Final = f"{DELAY_PREFIX}due"
-#: The exchange and the queue for due tasks that have no `due_queue`.
+#: The queue for due tasks that have no `due_queue`.
 OTHER_DUE: Final = f"{DELAY_PREFIX}other"
 #: Matches the prefix of a delayed task's routing key: the delay in seconds, in binary.
 DELAY: Final = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}")

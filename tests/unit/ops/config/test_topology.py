@@ -116,7 +116,6 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
             ("celery.dead", "topic", True),
             ("celery.failed", "topic", True),
             (DUE_EXCHANGE, "topic", True),
-            (OTHER_DUE, "topic", True),
             ("clusterkit.sent", "topic", True),
             ("clusterkit.replies", "direct", True),
         },
@@ -133,7 +132,7 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
             ),
             ("exchange", "celery_delayed_27", "celery_delayed_delivery", "0." * 28 + "#"),
             *(("queue", DUE_EXCHANGE, due_queue(name), f"#.{name}") for name in names),
-            ("queue", OTHER_DUE, OTHER_DUE, "#"),
+            ("queue", "amq.match", OTHER_DUE, "#"),
         },
     }
     assert EXCHANGE in {exchange["name"] for exchange in document["exchanges"]}

@@ -466,7 +466,7 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
             {**DECLARED, "policies": [policy | {"apply-to": "exchanges"} for policy in DECLARED["policies"]]},
             "different from the inventory",
         ),
-        ({**DECLARED, "exchanges": []}, "exchange celery.failed and 33 more are not declared"),
+        ({**DECLARED, "exchanges": []}, "exchange celery.failed and 32 more are not declared"),
     ):
         (problem,) = collect(declared=declared).problems
         assert expected in problem

@@ -288,6 +288,7 @@ def _broker_state(cluster: Cluster) -> list[str]:
     queues = broker.items(broker.scoped("queues"), "name", "type", "arguments", "leader", "members", "online")
     declared = topology.declared(cluster)
     wanted = {item["name"] for kind in ("queues", "exchanges") for item in declared[kind]}
+    wanted.add(topology.OTHER_DUE_EXCHANGE)
     bindings = [
         binding
         for binding in definitions["bindings"]

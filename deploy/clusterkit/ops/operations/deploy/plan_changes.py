@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE
+from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, OTHER_DUE_EXCHANGE
 from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, due_queue
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.playbook import Outcome, Step
 
 #: The plan has one line for these, not one for each of their bindings.
-_DELAY_ROUTE: Final = (DELAY_ENTRY, DELAY_EXCHANGE, DUE_EXCHANGE, OTHER_DUE)
+_DELAY_ROUTE: Final = (DELAY_ENTRY, DELAY_EXCHANGE, DUE_EXCHANGE, OTHER_DUE_EXCHANGE, OTHER_DUE)
 #: The kinds of change, in the order of the output.
 KINDS: Final = (
     *("host", "release", "hook", "variable", "broker", "result store", "worker node", "service", "queue"),
