@@ -241,6 +241,7 @@ def test_each_way_of_a_task_gives_its_state(
     (revoked | call("REVOKED")).delay()
     (call("FAILURE", "fail") | call("FAILURE")).delay()
     chord([call("SUCCESS"), call("FAILURE", "fail")], call("FAILURE"), app=app).delay()
+    watch.wait_for(wanted)  # a pool process that is killed below loses the events that it has not sent yet
     call("SUCCESS", task="rare", kwargs={"key": pool}).delay().get(timeout=WAIT_TIMEOUT)
     limited = call("REQUEUED", task="rare", kwargs={"key": pool}).delay().id
     if pool != "gevent":
