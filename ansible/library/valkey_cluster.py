@@ -531,7 +531,7 @@ def main() -> None:
         )
         message = f"{where} is not ready after {options['timeout']} s: {error}"
         if any("append only file" in line for line in lines):
-            message += ". If a file is damaged, `clusterkit cluster status` names it, with the remedy"
+            message += ". If a file is damaged, the status names it, with the remedy"
         module.fail_json(msg=with_lines(message, "the result store's logs", lines))
     module.exit_json(
         changed=bool(cluster.updated),
