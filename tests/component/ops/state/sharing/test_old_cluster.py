@@ -95,6 +95,19 @@ def test_accepts_the_oldest_version_but_none_of_the_releases_before_it(
         pass
 
 
+@pytest.mark.parametrize(("runtime", "is_noted"), [("1.0.0rc2", True), ("1.0.0rc3", False)])
+def test_a_rollback_names_the_removed_modules_that_its_release_may_use(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, runtime: str, is_noted: bool
+) -> None:
+    cluster, console = inventory.load(), Console(record=True)
+    with lock.cluster_lock(cluster):
+        deploy(cluster, "r1", {**SIGNATURES, "runtime": runtime})
+        deploy(cluster, "r2", {**SIGNATURES, "runtime": runtime})
+    monkeypatch.setattr(rollout, "_roll", lambda *_, **__: None)
+    rollout.rollback(cluster, console)
+    assert ("they will never run" in console.export_text()) == is_noted
+
+
 def test_accepts_the_hosts_once_the_old_version_has_destroyed_the_cluster(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
