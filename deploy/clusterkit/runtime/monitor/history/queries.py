@@ -229,6 +229,7 @@ class History:
                 sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)
             ) as database:
                 database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
+                schema.check_version(database)
                 yield database
         except sqlite3.Error as error:
             schema.report_damage(self.path, error)

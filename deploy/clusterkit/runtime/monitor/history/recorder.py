@@ -11,6 +11,7 @@ import threading
 import time
 import zlib
 from array import array
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.monitor.history import schema
@@ -21,7 +22,6 @@ from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
-    from pathlib import Path
 
     import kombu
 
@@ -41,6 +41,8 @@ _FAR_BEHIND: Final = 300
 _TRANSACTION: Final = _MIB
 #: The lowest `history_max_mib`, in bytes. The history may use this much even on a nearly full disk.
 _SMALLEST: Final = 32 * _MIB
+#: The suffix of a file that says why the history was set aside, until the new history has that gap.
+_REPLACED: Final = ".replaced"
 
 
 class Recorder(threading.Thread):
@@ -67,6 +69,7 @@ class Recorder(threading.Thread):
         self.empty_queues: Callable[[], list[str]] = list
         self._broker = broker
         self._path = path.absolute()
+        self._old = self._path.with_suffix(f".old{path.suffix}")
         self._seconds = days * 24 * schema.HOUR
         self._max_bytes = max_mib * _MIB
         self._reserve = reserve_mib * _MIB
@@ -110,18 +113,49 @@ class Recorder(threading.Thread):
         return self._path.with_suffix(schema.DAMAGED).exists() or not self._path.exists()
 
     def _open(self, stack: contextlib.ExitStack) -> Writer:
-        if self._is_lost():
-            for suffix in ("-wal", "-shm", ""):
-                self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-        writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
+        damaged = self._path.with_suffix(schema.DAMAGED)
+        if damaged.exists():
+            self._set_aside("the history's file was damaged")
+            damaged.unlink()
+        if not self._path.exists():
+            _delete(self._path)  # its log
+        self._expire_old()
+        try:
+            writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
+        except schema.VersionError as error:
+            self._set_aside(str(error))
+            return self._open(stack)
         stack.callback(writer.database.close)
-        mark = self._path.with_suffix(schema.DAMAGED)
-        if mark.exists():
-            logger.warning("replaced the damaged task history %s with an empty one", self._path)
+        replaced = self._path.with_suffix(_REPLACED)
+        if replaced.exists():
+            reason = replaced.read_text() or "the history's file was replaced"  # empty after a power cut
             with writer.database:
-                writer.add_gap(time.time() - self._seconds, time.time(), "the history's file was damaged")
-            mark.unlink()
+                writer.add_gap(time.time() - self._seconds, time.time(), reason)
+            damaged.unlink(missing_ok=True)  # from a query that was still reading the old file
+            replaced.unlink()
         return writer
+
+    def _set_aside(self, reason: str) -> None:
+        """Rename the history and its log. Only the latest such file is kept."""
+        replaced = self._path.with_suffix(_REPLACED)
+        replaced.touch()
+        with contextlib.suppress(OSError):  # on a full disk, only the next steps free space
+            replaced.write_text(reason)
+        if self._path.exists():
+            _delete(self._old)
+            for suffix in ("", "-wal"):
+                with contextlib.suppress(FileNotFoundError):
+                    Path(f"{self._path}{suffix}").rename(f"{self._old}{suffix}")
+            logger.warning("%s; moved it to %s, and started an empty task history", reason, self._old)
+
+    def _expire_old(self) -> None:
+        """Delete the file that was set aside when its tasks expire, or before it displaces newer tasks."""
+        with contextlib.suppress(FileNotFoundError):
+            is_expired = self._old.stat().st_mtime < time.time() - self._seconds
+            size = self._path.stat().st_size if self._path.exists() else 0
+            if is_expired or self._spare_bytes() < size // 10 + _SMALLEST:  # more than `Pruner` leaves unused
+                _delete(self._old)
+                logger.warning("deleted %s: %s", self._old, "too old" if is_expired else "low disk space")
 
     def _connect(self, stack: contextlib.ExitStack) -> Inbox:
         broker: Any = self._broker.clone()
@@ -136,6 +170,7 @@ class Recorder(threading.Thread):
         next_chores = 0.0
         while not self.stopping.is_set() and not self._is_lost():
             has_more = inbox.poll()
+            self._expire_old()
             limit = self._limit()
             while inbox.messages:
                 session.store()
@@ -153,9 +188,13 @@ class Recorder(threading.Thread):
 
     def _limit(self) -> int:
         """Return the bytes that the history may use now."""
-        disk = shutil.disk_usage(self._path)
+        return min(max(self._path.stat().st_size + self._spare_bytes(), _SMALLEST), self._max_bytes)
+
+    def _spare_bytes(self) -> int:
+        """Return the free disk space beyond the reserve, which may be negative."""
+        disk = shutil.disk_usage(self._path.parent)
         reserve = min(max(disk.total // 32, 1024 * _MIB), self._reserve)  # twice a broker's default limit
-        return min(max(self._path.stat().st_size + disk.free - reserve, _SMALLEST), self._max_bytes)
+        return disk.free - reserve
 
 
 class _Session:
@@ -209,6 +248,11 @@ class _Session:
                 database.execute("UPDATE progress SET until = ?", (until,))
             self._until = until
         return until
+
+
+def _delete(database: Path) -> None:
+    for suffix in ("-wal", "-shm", ""):
+        Path(f"{database}{suffix}").unlink(missing_ok=True)
 
 
 def _decode(body: bytes) -> list[Event]:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 #: The file's name in Flower's working directory.
 FILE: Final = "history.sqlite3"
+#: The file's `user_version`. Raise it with any change to the tables, to a column's meaning, or to `words`.
+VERSION: Final = 1
 #: The suffix of an empty file that tells the recorder to replace the history.
 DAMAGED: Final = ".damaged"
 #: Seconds that a row of `totals` covers.
@@ -49,11 +51,29 @@ CREATE TABLE IF NOT EXISTS releases (time, name);
 CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
 CREATE TABLE IF NOT EXISTS progress (since, until, pruned DEFAULT 0, digests);
 INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, strftime('%s') + 0, strftime('%s') + 0);
+PRAGMA user_version = {VERSION};
 """  # noqa: S608 - constants
 #: Its first parameter is "delete" to remove an entry, and None to add one.
 INDEX: Final = "INSERT INTO words (words, rowid, text) VALUES (?, ?, ?)"
 MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
 _FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ? AND id = ?"  # noqa: S608 - constants
+
+
+class VersionError(sqlite3.DatabaseError):
+    """Another version of clusterkit has written the file."""
+
+
+def check_version(database: sqlite3.Connection) -> None:
+    """Raise `VersionError` unless the file is new or has this schema."""
+    version = database.execute("PRAGMA user_version").fetchall()[0][0]
+    columns = tuple(row[1] for row in database.execute("PRAGMA table_info(tasks)"))
+    if not version and not columns:
+        return
+    version = version or 1  # 1.0.0rc2 set no version
+    if version != VERSION:
+        raise VersionError(f"the history's file had schema version {version} instead of {VERSION}")
+    if columns[1:] != COLUMNS:
+        raise VersionError(f"the history's file had other columns than schema version {VERSION}")
 
 
 def report_damage(path: Path, error: sqlite3.Error) -> None:

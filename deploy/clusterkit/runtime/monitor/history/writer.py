@@ -50,6 +50,7 @@ class Writer:
         self._releases: dict[str, str] = {}
         self.database = sqlite3.connect(path)
         try:
+            schema.check_version(self.database)
             # FULL flushes each commit, because the recorder then acknowledges the events.
             self.database.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"

@@ -161,12 +161,24 @@ def test_a_lost_queue_is_declared_again_and_leaves_a_gap(monitor: Monitor) -> No
 @pytest.mark.parametrize("intact", [0, 8_192])
 def test_replaces_a_damaged_file(monitor: Monitor, intact: int) -> None:
     path = monitor.history.path
-    path.write_bytes(path.read_bytes()[:intact].ljust(path.stat().st_size, b"x"))
+    damaged = path.read_bytes()[:intact].ljust(path.stat().st_size, b"x")
+    path.write_bytes(damaged)
     with monitor.recording():
         monitor.publish(run("new", time.time()))
         monitor.run_tasks(0)
     assert monitor.history.task("new")
     assert [gap.reason for gap in monitor.history.gaps()] == ["the history's file was damaged"]
+    assert path.with_name("history.old.sqlite3").read_bytes().endswith(damaged[-100:])
+
+
+def test_records_again_after_a_rollback(monitor: Monitor) -> None:
+    with contextlib.closing(sqlite3.connect(monitor.history.path)) as database:
+        database.executescript("ALTER TABLE tasks ADD COLUMN later; PRAGMA user_version = 99")
+    with monitor.recording():
+        monitor.publish(run("new", time.time()))
+        monitor.run_tasks(0)
+    assert monitor.history.task("new")
+    assert ["schema version 99" in gap.reason for gap in monitor.history.gaps()] == [True]
 
 
 def test_takes_only_announcements_from_the_producers_exchange(monitor: Monitor) -> None:
