@@ -22,10 +22,12 @@ from clusterkit.runtime.contract.task_listing import ListedTask
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.writer import Writer
 from tests.component.ops.config.test_plain_celery import export
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.inputs.task_events import run
 from tests.support.stock import stockcelery
 
 pytestmark = pytest.mark.live_services("worker-default", "flower")
@@ -167,6 +169,29 @@ def test_a_search_says_if_the_size_limit_has_shortened_its_period(page: Page, cl
         assert not warns("&since=30m")
         with database:
             database.execute("UPDATE progress SET pruned = 0")
+
+
+@pytest.mark.gate
+def test_an_old_failure_is_shown_with_a_warning_that_its_neighbours_are_gone(
+    page: Page, cluster: LiveCluster
+) -> None:
+    now = time.time()
+    path = cluster.home / "flower/state" / schema.FILE
+    with closing((writer := Writer(path)).database) as database:
+        with database:
+            database.execute("BEGIN IMMEDIATE")
+            for number in range(2):
+                writer.record(run(f"old-{number}", now - 5_000 + number, "old.task", error="Boom()"))
+            database.execute("UPDATE progress SET since = ?, pruned = ?", (now - 7_200, now - 3_600))
+        try:
+            listing = page.request.get("/tasks?name=old.task&limit=1&format=json").json()["listing"]
+            assert listing["has_more"]
+            assert "successes first" in "".join(listing["warnings"])
+            assert "successes first" not in page.request.get("/tasks?state=FAILURE&since=70m").text()
+            assert "its parent and children may be missing" in page.request.get("/task/old-0").text()
+        finally:
+            with database:
+                database.execute("UPDATE progress SET pruned = 0")
 
 
 def test_the_commands_say_what_is_wrong(cluster: LiveCluster, app: Celery) -> None:

@@ -34,6 +34,7 @@ class Listing(TypedDict):
     total: int
     summary: str
     history_since: str
+    """No later task of the chosen state was deleted. Earlier tasks, above all failures, may be listed too."""
     warnings: list[str]
     page: int
     has_more: bool

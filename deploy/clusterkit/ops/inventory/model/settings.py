@@ -249,7 +249,7 @@ class Settings(Model):
     """Days for which the [task history](../history.md) keeps a task after its last event."""
 
     history_max_mib: int = Field(default=2_048, ge=32)
-    """Size of the task history on each monitor, in MiB. The oldest tasks are dropped first."""
+    """Size of the task history on each monitor, in MiB. The oldest successes are dropped first."""
 
     history_arguments: bool = True
     """Whether the task history records arguments and results. It always records errors."""

@@ -107,6 +107,11 @@ class TaskPage(TaskView):
         try:
             task = describe(self._events)
             children = HISTORY.children([task_id])[task_id]
+            recorded = HISTORY.task(task_id)
+            if recorded and recorded.updated <= HISTORY.coverage().pruned:
+                task["notes"].append(
+                    "Other tasks of this age were deleted, so its parent and children may be missing."
+                )
         except HistoryError as error:
             task = describe()
             task["notes"].append(f"Only the result store was read: {error}.")

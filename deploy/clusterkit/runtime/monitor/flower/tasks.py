@@ -130,16 +130,18 @@ class TasksPage(TaskView):
             states = task_info.summaries(None, events)
             warnings.append("The result store does not answer, so a revoked task may be shown as waiting.")
         coverage = HISTORY.coverage()
-        if not has_more and max(coverage.since, wanted.since or 0) < coverage.pruned:
+        complete_since = coverage.complete_since(wanted.state)
+        reaches_back = not has_more or any(task.updated <= complete_since for task in tasks)
+        if reaches_back and max(coverage.since, wanted.since or 0) < complete_since:
             warnings.append(
-                f"Tasks that ended before {_utc(coverage.pruned)} UTC were deleted early to save disk space."
-                " To keep more, raise history_max_mib."
+                f"Tasks that ended before {_utc(complete_since)} UTC may be missing: old tasks were deleted"
+                " early to save disk space, successes first. To keep more, raise history_max_mib."
             )
         return {
             "tasks": [cast("ListedTask", _row(task) | states[task.id]) for task in tasks],
             "total": total,
             "summary": self._summary(wanted, total),
-            "history_since": iso_time(max(coverage.since, coverage.pruned)) or "",
+            "history_since": iso_time(complete_since) or "",
             "warnings": warnings,
             "page": page,
             "has_more": has_more,

@@ -1,4 +1,4 @@
-"""Keeps the history within its age and size, by deleting the oldest tasks."""
+"""Keeps the history within its age and size, by deleting the oldest tasks, successes first."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ _HEADROOM: Final = 16 * 2**20
 _LIMIT_PER_TOTAL: Final = 1_000
 #: Bytes of the limit for each old, unfinished task that is spared: 100,000 by default. Each step reads them.
 _LIMIT_PER_SPARED: Final = 20_000
+#: The tasks are counted again when one in this many has been deleted, so counting costs the same at any size.
+_RECOUNT: Final = 20
 #: Pages that a step merges in the word index, or returns to the file system.
 _PAGES_PER_STEP: Final = 300
 
@@ -29,15 +31,15 @@ class Pruner:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         self._deletions_until_merge = 0
+        self._deletions_until_count = 0
+        self._has_spare_successes = False
 
     def by_size(self, limit: int) -> bool:
-        """Delete the oldest tasks until the rest fit, finished ones first. Return whether any had to go."""
+        """Delete tasks until the rest fit. Return whether any had to go."""
         pages = int(0.95 * limit - _HEADROOM) // self._value("PRAGMA page_size")
         has_deleted = False
         while self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count") > pages:
-            rows = self._oldest(f"state NOT IN {UNFINISHED}", _TASKS_PER_STEP + limit // _LIMIT_PER_SPARED)
-            if len(rows) < _TASKS_PER_STEP:
-                rows = self._oldest("1")
+            rows = self._next_rows(limit)
             if not rows:
                 break
             self._delete(rows)
@@ -75,6 +77,22 @@ class Pruner:
             with self._database as database:
                 if not database.execute(statement, {"queues": json.dumps(queues), "before": before}).rowcount:
                     return
+
+    def _next_rows(self, limit: int) -> list[Any]:
+        """Return the oldest successes while most tasks are successes, so that failures cannot take all room.
+
+        Otherwise return the oldest tasks, finished ones first. `Coverage` relies on failures going in order.
+        """
+        if self._deletions_until_count <= 0:
+            tasks = self._value("SELECT count(*) FROM tasks")
+            successes = self._value("SELECT count(*) FROM tasks WHERE state = 'SUCCESS'")
+            self._has_spare_successes = successes > tasks / 2
+            self._deletions_until_count = tasks // _RECOUNT
+        self._deletions_until_count -= _TASKS_PER_STEP
+        if self._has_spare_successes and (rows := self._oldest("state = 'SUCCESS'")):
+            return rows
+        rows = self._oldest(f"state NOT IN {UNFINISHED}", _TASKS_PER_STEP + limit // _LIMIT_PER_SPARED)
+        return rows if len(rows) == _TASKS_PER_STEP else self._oldest("1")
 
     def _oldest(self, condition: str, among: int = 0) -> list[Any]:
         """Return a step's oldest rows that meet ``condition``: of all tasks, or of the ``among`` oldest."""

@@ -105,6 +105,14 @@ class Coverage(NamedTuple):
     """The recorder has read all events that the broker had at this time."""
     pruned: float
     """The last event of the newest deleted task, or 0. It is after `since` if the size limit has cut in."""
+    oldest_failure: float | None
+    """The last event of the oldest failed task. The size limit deletes successes first."""
+
+    def complete_since(self, state: str = "") -> float:
+        """Return the time after which no task in ``state``, or in any state, was deleted."""
+        if state == "FAILURE" and self.oldest_failure:
+            return max(self.since, min(self.oldest_failure, self.pruned))
+        return max(self.since, self.pruned)
 
 
 @dataclass(frozen=True)
@@ -193,7 +201,8 @@ class History:
 
     def coverage(self) -> Coverage:
         """Return the period that the history covers."""
-        return Coverage(*self._rows("SELECT since, until, pruned FROM progress")[0])
+        oldest_failure = "SELECT min(updated) FROM tasks WHERE state = 'FAILURE'"
+        return Coverage(*self._rows(f"SELECT since, until, pruned, ({oldest_failure}) FROM progress")[0])
 
     def gaps(self, since: float = 0) -> list[Gap]:
         """Return the gaps that end after ``since``, oldest first. The last ends now if the recorder lags."""

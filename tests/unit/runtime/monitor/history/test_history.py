@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import Filter, History, Totals
 from clusterkit.runtime.monitor.history.tasks import STATES, Task
@@ -241,3 +242,59 @@ def test_the_file_stays_within_its_limit_under_steady_traffic(path: Path, tasks:
         assert ids(History(path), arguments[-1][-32:]) == [arguments[-1][:32]]
         pruner.by_size(20 * MIB)
     assert path.stat().st_size < 4 * MIB, "a lower limit frees disk space"
+
+
+def traffic(path: Path, numbers: range, failing: int) -> History:
+    """Record a task every 0.1 s, of which ``failing`` in 100 fail. About 2,000 fit into the size limit."""
+    writer = Writer(path)
+    pruner = Pruner(writer.database)
+    with closing(writer.database):
+        for start in numbers[::500]:
+            with writer.database:
+                writer.database.execute("UPDATE progress SET since = ?", (THEN,))
+                writer.record(
+                    each
+                    for n in range(start, start + 500)
+                    for each in run(f"task-{n}", THEN + n / 10, error="Boom()" if n % 100 < failing else "")
+                )
+            pruner.by_size(18 * MIB)
+    return History(path)
+
+
+def test_the_size_limit_deletes_successes_first(path: Path) -> None:
+    history = traffic(path, range(12_000), failing=1)
+    assert history.count(Filter()) < 12_000 / 4, "the limit has been reached for three periods"
+    assert history.search(Filter("boom"), limit=-1)[-1].id == "task-0"
+    assert history.count(Filter(state="FAILURE")) == 120
+    coverage = history.coverage()
+    assert coverage.complete_since("FAILURE") == THEN + 3
+    for state in ("", "SUCCESS"):
+        assert coverage.complete_since(state) == coverage.pruned > THEN + 900
+    newer = history.count(Filter(since=coverage.pruned + 0.05))
+    assert newer == round((THEN + 1_202.9 - coverage.pruned) * 10)
+
+
+def test_failures_do_not_crowd_out_the_latest_successes(path: Path) -> None:
+    history = traffic(path, range(12_000), failing=25)
+    failures = history.search(Filter(state="FAILURE"), limit=-1)
+    assert history.count(Filter(state="SUCCESS")) > len(failures) / 3 > 100
+    assert history.coverage().complete_since("FAILURE") == failures[-1].updated > THEN + 3
+    first = int(failures[-1].id.removeprefix("task-"))
+    assert len(failures) == sum(n % 100 < 25 for n in range(first, 12_000))
+
+
+def test_deleting_successes_does_not_read_the_failures_that_stay(path: Path) -> None:
+    def instructions(failures: int) -> int:
+        """Return the hundreds of SQLite's instructions for one step of pruning, after the first."""
+        file = path.with_name(str(failures))
+        errors = ["Boom()"] * failures + [""] * 12_000
+        record(file, [each for n, error in enumerate(errors) for each in run(str(n), THEN + n, error=error)])
+        with closing(Writer(file).database) as database:
+            pruner = Pruner(database)
+            counter = itertools.count()
+            pruner._next_rows(32 * MIB)
+            database.set_progress_handler(lambda: next(counter) < 0, 100)
+            assert {schema.from_row(row).state for row in pruner._next_rows(32 * MIB)} == {"SUCCESS"}
+        return next(counter)
+
+    assert instructions(failures=5_000) <= instructions(failures=0) + 1
