@@ -49,9 +49,10 @@ class Pruner:
         return has_deleted
 
     def by_age(self, seconds: float, limit: int) -> None:
-        """Delete what is older than ``seconds``. A delayed task ages from its due time."""
+        """Delete what is older than ``seconds``. An unfinished task ages from its due time, if it has one."""
         oldest = time.time() - seconds
-        while rows := self._oldest(f"updated < {oldest} AND coalesce(due, 0) < {oldest}"):
+        is_delayed = f"state IN {UNFINISHED} AND coalesce(due, 0) >= {oldest}"
+        while rows := self._oldest(f"updated < {oldest} AND NOT ({is_delayed})"):
             self._delete(rows)
         with self._database as database:
             for step, kept in ((schema.MINUTE, schema.MINUTES_KEPT), (schema.HOUR, seconds)):

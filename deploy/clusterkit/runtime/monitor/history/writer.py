@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.queues import DELAY_LEVELS
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import STATES, Task, number, text
 
@@ -72,8 +73,7 @@ class Writer:
             if event.get("type") == "task-sent" and (task_id := text(event.get("uuid"))):
                 task = batch.task(task_id)
                 if not task.updated:
-                    task.apply(event | self._hidden, min(number(event.get("timestamp")) or now, now))
-                    task.resent = 0
+                    _announce(task, event | self._hidden, now)
         for event in filter(self._is_wanted, events):
             kind = text(event.get("type"))
             at = number(event.get("timestamp")) or now
@@ -109,6 +109,15 @@ class Writer:
         self.database.execute(
             "REPLACE INTO gaps VALUES (?, ?, ?)", (min(earlier or since, since), until, reason)
         )
+
+
+def _announce(task: Task, event: Event, now: float) -> None:
+    """Apply a producer's `task-sent`, without links to other tasks, or a longer delay than the broker's."""
+    task.apply(event, min(number(event.get("timestamp")) or now, now))
+    task.resent = 0
+    task.parent_id = task.root_id = ""
+    if task.due and task.due > now + 2**DELAY_LEVELS:
+        task.due = None
 
 
 class _Batch:

@@ -22,6 +22,7 @@ from tests.support.inputs.task_events import event, record, run
 THEN = time.time() // 3600 * 3600 - 3600
 DAY = 86_400
 MIB = 2**20
+LATER = THEN + 365 * DAY
 
 
 @pytest.fixture
@@ -97,6 +98,24 @@ def test_a_producer_can_only_announce_a_new_task(path: Path) -> None:
     assert not history.releases()
 
 
+def test_a_producer_cannot_add_a_task_to_a_workflow(path: Path) -> None:
+    links: dict[str, Any] = {"parent_id": "parent", "root_id": "parent"}
+    events = [*run("parent", THEN), event("sent", "child", **links)]
+    history = record(path, events, [event("sent", "invented", **links)])
+    assert history.children(["parent"]) == {"parent": ["child"]}
+    assert [(task.parent_id, task.root_id) for task in history.search(Filter("invented"))] == [("", "")]
+
+
+def test_a_due_time_keeps_only_a_task_that_can_still_wait(path: Path) -> None:
+    old = THEN - 8 * DAY
+    announced = [event("sent", name, old, eta=LATER) for name in ("waits", "revoked")]
+    announced.append(event("sent", "invented", old, eta="2999-01-01"))
+    history = record(path, [event("revoked", "revoked", old)], announced)
+    with closing(Writer(path).database) as database:
+        Pruner(database).by_age(7 * DAY, 32 * MIB)
+    assert ids(history) == ["waits"]
+
+
 def test_a_worker_corrects_what_a_producer_has_announced(path: Path) -> None:
     claim = event("sent", "a", 9e10, published=9e10, name="forged", args="forged", eta="2999-01-01")
     record(path, announced=[claim])
@@ -118,7 +137,7 @@ def test_finds_tasks_by_id_words_and_fields(path: Path) -> None:
     first = str(uuid.uuid4())
     events = run(first, THEN, args="('ann@a.org', 'Zoë', 4711)")
     events += run("order:7", THEN + 60, "shop.mail", "('ann@b.org', 'bo@a.org')", "KeyError('street')")
-    history = record(path, events, [event("sent", "now"), event("sent", "later", eta="2999-01-01")])
+    history = record(path, events, [event("sent", "now"), event("sent", "later", eta=LATER)])
     for text in (first, first[:8], first[:15], "ann@a.org", "ZOE 4711", "shop.pay"):
         assert ids(history, text) == [first], text
     for text in ("order:7", "keyerror", "'street'"):
@@ -166,9 +185,7 @@ def test_marks_a_release_and_a_rollback_once_each(path: Path) -> None:
 
 def test_a_task_that_may_have_moved_on_in_a_gap_is_uncertain(path: Path) -> None:
     events = [*run("done", THEN), *run("ran", THEN)[:2], *run("runs", THEN + 99)[:2]]
-    history = record(
-        path, events, [event("sent", "later", THEN, eta="2999-01-01")], [(THEN + 9, THEN + 60, "")]
-    )
+    history = record(path, events, [event("sent", "later", THEN, eta=LATER)], [(THEN + 9, THEN + 60, "")])
     assert [task.id for task in history.search(Filter()) if task.uncertain] == ["ran"]
 
 
@@ -176,7 +193,7 @@ def test_a_task_whose_queue_was_empty_is_not_waiting(path: Path) -> None:
     announced = [
         event("sent", "purged", THEN, queue="io"),
         event("sent", "elsewhere", THEN, queue="cpu"),
-        event("sent", "later", THEN, queue="io", eta="2999-01-01"),
+        event("sent", "later", THEN, queue="io", eta=LATER),
         event("sent", "new", queue="io"),
     ]
     history = record(path, announced=announced)
@@ -196,9 +213,7 @@ def test_stores_no_arguments_or_results_if_they_are_turned_off(path: Path) -> No
 
 def test_prunes_by_age_but_keeps_a_task_that_is_not_due(path: Path) -> None:
     old = THEN - 8 * DAY
-    history = record(
-        path, [*run("old", old), *run("new", THEN)], [event("sent", "later", old, eta="2999-01-01")]
-    )
+    history = record(path, [*run("old", old), *run("new", THEN)], [event("sent", "later", old, eta=LATER)])
     with closing(Writer(path).database) as database:
         Pruner(database).by_age(7 * DAY, 32 * MIB)
     assert ids(history) == ["new", "later"]
@@ -209,7 +224,7 @@ def test_prunes_by_age_but_keeps_a_task_that_is_not_due(path: Path) -> None:
 def test_the_size_limit_spares_unfinished_tasks_unless_they_would_crowd_out_the_rest(
     path: Path, *, delayed: int, is_spared: bool
 ) -> None:
-    announced = [event("sent", f"later-{n}", THEN - 9_999 + n, eta="2999-01-01") for n in range(delayed)]
+    announced = [event("sent", f"later-{n}", THEN - 9_999 + n, eta=LATER) for n in range(delayed)]
     events = [each for n in range(2_500) for each in run(f"done-{n}", THEN + n, args="x" * 1_900)]
     history = record(path, events, announced)
     with closing(Writer(path).database) as database:
