@@ -13,12 +13,16 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import psutil
 import pytest
 
 from clusterkit.ops.health import jobs
+from clusterkit.ops.health.findings import Finding, Severity
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
+from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import eventually
@@ -125,6 +129,38 @@ def test_has_each_task_once_although_the_recorder_is_killed(
     ledger.send(tasks // 4)
     ledger.wait_for_runs()
     ledger.check_history()
+
+
+@pytest.mark.gate
+def test_the_status_the_doctor_and_the_overview_give_a_shortened_period(cluster: LiveCluster) -> None:
+    flower: Any = SimpleNamespace(host="localhost", name="flower", state="running")
+    path = cluster.home / "flower" / "state" / schema.FILE
+
+    def findings() -> tuple[Finding, ...]:
+        return jobs.check(cluster.model, [flower], 0, print)
+
+    def set_progress(since: float, pruned: float) -> None:
+        with contextlib.closing(Writer(path).database) as database, database:
+            database.execute("UPDATE progress SET since = ?, pruned = ?", (since, pruned))
+        kill_flower(cluster)  # a new recorder looks at once, and then only once a minute
+
+    eventually(lambda: not findings(), what="Flower works", every=1)
+    since = History(path).coverage().since
+    set_progress(time.time() - 86_400, time.time() - 9 * 3_600)
+    try:
+        eventually(lambda: "history to 9h" in str(findings()), what="a remark", every=1)
+        assert [finding.severity for finding in findings()] == [Severity.REMARK]
+        assert "history to 9h" in str(jobs.short_histories(cluster.model))
+        overview = httpx.get(
+            f"http://127.0.0.1:{cluster.model.ports.flower}/",
+            auth=("admin", secrets.of(cluster.model).flower["admin"]),
+            timeout=60,
+            trust_env=False,
+        )
+        assert "history to 9h" in overview.text
+    finally:
+        set_progress(since, 0)
+        eventually(lambda: not findings(), what="Flower works again", every=1)
 
 
 @contextlib.contextmanager

@@ -136,10 +136,11 @@ class Facts:
     """Worker node -> the seconds by which its clock is ahead of this machine's, if it reports that."""
     recent_hangs: tuple[hangs.Hang, ...] = ()
     failed_jobs: tuple[Finding, ...] = ()
-    """The services that run, but do not do their job."""
+    """The services that run, but do not do their job, and remarks on the task history."""
     rotations: tuple[Finding, ...] = ()
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
+    short_histories: tuple[Finding, ...] = ()
     access: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's definitions, which include its users and permissions."""
     expected_access: dict[str, list[Response]] = field(default_factory=dict)

@@ -20,7 +20,7 @@ from clusterkit.ops.config.host_requirements import MIXED_STORES_GUIDE
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.ops.health import problems
-from clusterkit.ops.health.findings import Finding
+from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -43,7 +43,7 @@ _ESSENTIAL: Final = ("valkey", "valkey-sentinel", "scheduler")
 def check(
     cluster: Cluster, services: Iterable[ServiceStatus], seconds: float, report: Callable[[str], None]
 ) -> tuple[Finding, ...]:
-    """Return a problem for each of the running ``services`` that does not do its job.
+    """Return a problem for each of the running ``services`` that does not do its job, and remarks.
 
     A service may be starting or busy, so a failed check is repeated for ``seconds``. ``report`` gets a line
     about that.
@@ -58,12 +58,21 @@ def check(
     while faults and time.monotonic() < ends:
         time.sleep(_INTERVAL)
         faults = jobs.faults(list(faults))
-    return tuple(
+    failures = tuple(
         Finding(
             what, _advice(cluster, host, name, what), in_app=name == "scheduler", blocks=name in _ESSENTIAL
         )
         for (host, name), what in faults.items()
     )
+    return (*failures, *jobs.history_remarks())
+
+
+def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
+    """Return a remark for each monitor whose history is too small. Only `check` reports a silent monitor."""
+    jobs = _Jobs(cluster)
+    (admin,) = (instance for instance in flower.instances(cluster) if not instance.read_only)
+    jobs.faults([(host, admin.name) for host in cluster.group("monitors")])
+    return jobs.history_remarks()
 
 
 def _advice(cluster: Cluster, host: str, name: str, what: str) -> str:
@@ -86,6 +95,8 @@ class _Jobs:
         self._cluster, self._secrets = cluster, secrets.of(cluster)
         self._file = ClusterFile.load(cluster.operator_file)
         self._pages = {instance.name: instance.path for instance in flower.instances(cluster)}
+        #: Monitor -> what its recorder says about the history's period.
+        self._periods: dict[str, str] = {}
         self._checks: dict[str, Callable[[str, str], str]] = {
             "scheduler": self._scheduler,
             "metrics": self._exporter,
@@ -116,6 +127,17 @@ class _Jobs:
             if fault:
                 faults[host, name] = f"service {name} on {host} runs, but {fault}"
         return faults
+
+    def history_remarks(self) -> tuple[Finding, ...]:
+        """Return the remarks of the recorders that `faults` has asked."""
+        advice = (
+            f"raise history_max_mib or lower history_days, then run `{self._cluster.command('cluster up')}`"
+        )
+        return tuple(
+            Finding(f"on {host}, {remark}", advice, Severity.REMARK)
+            for host, remark in sorted(self._periods.items())
+            if remark
+        )
 
     def _address(self, host: str) -> str:
         """Return the address that the certificate of ``host`` and the store's master know."""
@@ -182,7 +204,9 @@ class _Jobs:
         reply = self._get(host, f"{self._pages[name]}recorder")
         if reply.status_code == httpx.codes.NOT_FOUND:  # the read-only Flower has no recorder
             return ""
-        return str(reply.raise_for_status().json()["problem"])
+        recorder = reply.raise_for_status().json()
+        self._periods[host] = recorder.get("remark", "")  # Flower of 1.0.0rc2 sends none
+        return str(recorder["problem"])
 
     def _exporter(self, host: str, _: str) -> str:
         cluster, login = self._cluster, (METRICS_USER, self._secrets.metrics[METRICS_USER])

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.health import facts
+from clusterkit.ops.health import facts, jobs
 from clusterkit.ops.health.doctor import broker, retention, rules, workers  # noqa: F401 - they define the rules
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Drift, Hosts
@@ -50,6 +50,7 @@ def collect(
         collected,
         cluster=loader.load(str(cluster.directory), cluster.root),
         expected_access=topology.definitions(cluster, secrets.of(cluster)),
+        short_histories=jobs.short_histories(cluster),
         backed_up=audit.last_backup(cluster),
         secrets_changed=keystore.last_change(cluster),
     )

@@ -158,6 +158,13 @@ def restart_pending(facts: Facts) -> Iterator[Finding]:
             )
 
 
+@rule(Severity.NOTE, "docs/history.md#what-is-kept")
+def history_too_small(facts: Facts) -> Iterator[Finding]:
+    """Report a running monitor whose task history holds less than `history_days`, or will within a day."""
+    for remark in facts.short_histories:
+        yield Finding("the task history is too small for history_days", remark.fix, seen=remark.what)
+
+
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
 def not_replicated(facts: Facts) -> Iterator[Finding]:
     """Report a broker or result store that runs on only one host, in a cluster of three or more hosts."""

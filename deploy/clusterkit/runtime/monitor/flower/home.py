@@ -77,6 +77,8 @@ class HomePage(Page):
             remarks += [
                 problem.what for problem in health.of_retries(self.site.cached(self.site.reports).values())
             ]
+        if self.site.recorder and (remark := self.site.recorder.period.remark):
+            remarks.append(f"{remark}; to keep more, raise history_max_mib")
         return {"counts": counts, "remarks": remarks}
 
     def get_template_namespace(self) -> dict[str, Any]:

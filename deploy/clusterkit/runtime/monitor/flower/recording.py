@@ -30,5 +30,5 @@ class RecorderHealth(BaseHandler):
 
     @web.authenticated
     def get(self) -> None:
-        """Send `{"problem": TEXT}`. The text is empty if the recorder works."""
-        self.write({"problem": self._recorder.problem()})
+        """Send `{"problem": TEXT, "remark": TEXT}`. The texts are empty if all is well."""
+        self.write({"problem": self._recorder.problem(), "remark": self._recorder.period.remark})

@@ -34,11 +34,16 @@ class Pruner:
         self._deletions_until_count = 0
         self._has_spare_successes = False
 
+    def fullness(self, limit: int) -> float:
+        """Return the used share of the room in ``limit``. Above 1, `by_size` deletes tasks."""
+        used: int = self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count")
+        return used / self._pages(limit)
+
     def by_size(self, limit: int) -> bool:
         """Delete tasks until the rest fit. Return whether any had to go."""
-        pages = int(0.95 * limit - _HEADROOM) // self._value("PRAGMA page_size")
+        pages = self._pages(limit)
         has_deleted = False
-        while self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count") > pages:
+        while self.fullness(limit) > 1:
             rows = self._next_rows(limit)
             if not rows:
                 break
@@ -78,6 +83,10 @@ class Pruner:
             with self._database as database:
                 if not database.execute(statement, {"queues": json.dumps(queues), "before": before}).rowcount:
                     return
+
+    def _pages(self, limit: int) -> int:
+        page_size: int = self._value("PRAGMA page_size")
+        return int(0.95 * limit - _HEADROOM) // page_size
 
     def _next_rows(self, limit: int) -> list[Any]:
         """Return the oldest successes while most tasks are successes, so that failures cannot take all room.

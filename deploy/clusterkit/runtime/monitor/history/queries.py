@@ -108,6 +108,13 @@ class Coverage(NamedTuple):
     oldest_failure: float | None
     """The last event of the oldest failed task. The size limit deletes successes first."""
 
+    @classmethod
+    def read(cls, database: sqlite3.Connection) -> Coverage:
+        """Return the coverage of an open history."""
+        oldest_failure = "SELECT min(updated) FROM tasks WHERE state = 'FAILURE'"
+        query = f"SELECT since, until, pruned, ({oldest_failure}) FROM progress"
+        return cls(*database.execute(query).fetchall()[0])
+
     def complete_since(self, state: str = "") -> float:
         """Return the time after which no task in ``state``, or in any state, was deleted."""
         if state == "FAILURE" and self.oldest_failure:
@@ -201,8 +208,8 @@ class History:
 
     def coverage(self) -> Coverage:
         """Return the period that the history covers."""
-        oldest_failure = "SELECT min(updated) FROM tasks WHERE state = 'FAILURE'"
-        return Coverage(*self._rows(f"SELECT since, until, pruned, ({oldest_failure}) FROM progress")[0])
+        with self._connect() as database:
+            return Coverage.read(database)
 
     def gaps(self, since: float = 0) -> list[Gap]:
         """Return the gaps that end after ``since``, oldest first. The last ends now if the recorder lags."""

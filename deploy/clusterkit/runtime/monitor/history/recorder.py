@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, Inbox
+from clusterkit.runtime.monitor.history.period import PeriodWatch
 from clusterkit.runtime.monitor.history.pruning import Pruner
-from clusterkit.runtime.monitor.history.queries import MAX_LAG
+from clusterkit.runtime.monitor.history.queries import MAX_LAG, Coverage
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class Recorder(threading.Thread):
         self._path = path.absolute()
         self._old = self._path.with_suffix(f".old{path.suffix}")
         self._seconds = days * 24 * schema.HOUR
+        self.period = PeriodWatch(self._seconds)
         self._max_bytes = max_mib * _MIB
         self._reserve = reserve_mib * _MIB
         self._arguments = arguments
@@ -181,6 +183,7 @@ class Recorder(threading.Thread):
             if time.monotonic() > next_chores:
                 next_chores = time.monotonic() + schema.MINUTE
                 pruner.by_age(self._seconds, self._max_bytes)
+                self.period.update(time.time(), Coverage.read(writer.database), pruner.fullness(limit))
                 if not has_more:
                     pruner.mark_gone(self.empty_queues(), self._until - MAX_LAG)
                 inbox.repair()

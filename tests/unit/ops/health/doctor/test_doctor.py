@@ -83,6 +83,7 @@ FOUND = {
     "store-nearly-full": ("the result store has used most of its memory", "MiB"),
     "schedule-target-missing": ("schedule entry 'old-report'", "task shop.monthly"),
     "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
+    "history-too-small": ("the task history is too small", "9h 0m instead of 7d"),
     "node-not-checked": ("some worker nodes were not checked", "no reply from web@localhost"),
     "server-vulnerable": ("RabbitMQ 3.10.8 is outdated", "advisories as of"),
     "preflight-fails": ("the next deployment would fail its preflight", "/srv/reports"),
@@ -129,7 +130,10 @@ def ill(inventory: Inventory) -> Facts:
     facts = recorded("ill", inventory, **CHANGED)
     short = {"name": "short", "pattern": "^io$", "apply-to": "queues", "priority": 0}
     found = of_policies(facts.cluster, "/", {}, None, [short | {"definition": {"message-ttl": 60_000}}])
-    return replace(facts, schedule_problems=(overdue,), broker_checks=tuple(found))
+    cut = Finding(
+        "on localhost, the size limit has cut the task history to 9h 0m instead of 7d 0h", "raise it"
+    )
+    return replace(facts, schedule_problems=(overdue,), broker_checks=tuple(found), short_histories=(cut,))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)

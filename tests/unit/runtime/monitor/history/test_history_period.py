@@ -1,0 +1,34 @@
+"""The recorder says when the size limit shortens the history's period, and a day before."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterkit.runtime.monitor.history.period import PeriodWatch
+from clusterkit.runtime.monitor.history.queries import Coverage
+
+HOUR = 3_600
+WEEK = 168 * HOUR
+NOW = 100 * WEEK
+
+
+def test_gives_the_real_periods_of_a_full_history() -> None:
+    watch = PeriodWatch(WEEK)
+    watch.update(NOW, Coverage(NOW - WEEK, NOW, NOW - 9 * HOUR, NOW - 50 * HOUR), 1)
+    assert "to 9h 0m instead of 7d 0h; it has the failed tasks of 2d 2h" in watch.remark
+    watch.update(NOW, Coverage(NOW - WEEK, NOW, NOW - WEEK - 1, None), 0.9)
+    assert not watch.remark, "tasks were deleted only by age"
+
+
+@pytest.mark.parametrize(
+    ("an_hour_ago", "fullness", "left"),
+    [(0.5, 0.75, "1h 0m"), (0, 0.4, ""), (0.9, 0.9, ""), (0.59, 0.6, ""), (0.949, 0.952, "")],
+    ids=["filling", "a burst in a small file", "steady", "more than a day left", "age comes first"],
+)
+def test_warns_before_the_history_is_full(an_hour_ago: float, fullness: float, left: str) -> None:
+    watch = PeriodWatch(WEEK)
+    coverage = Coverage(NOW - 5 * HOUR, NOW, 0, None)
+    watch.update(NOW - HOUR, coverage, an_hour_ago)
+    assert not watch.remark
+    watch.update(NOW, coverage, fullness)
+    assert f"will reach its size limit in {left}" in watch.remark if left else not watch.remark
