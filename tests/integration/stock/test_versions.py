@@ -26,8 +26,11 @@ COMBINATIONS = {
     "celery5.6-redis8": "celery==5.6.3 kombu==5.7.0 billiard==4.3.2 amqp==5.4.2 redis==8.2.1",
     "celery5.7-redis5": "celery==5.7.0 redis==5.0.0",
 }
-#: The unit tests that run a real result store or the backports.
-UNIT = "tests/unit/runtime/compat/test_backports.py tests/component/runtime/core/store/test_backend.py"
+#: The unit tests that run a real result store, the backports or billiard's tracebacks.
+UNIT = (
+    "tests/unit/runtime/compat/test_backports.py tests/unit/runtime/compat/test_tracebacks.py"
+    " tests/component/runtime/core/store/test_backend.py"
+)
 #: Above the ports of this process's shared cluster, which may be running.
 PORTS = PORT_BASE + 1_000
 

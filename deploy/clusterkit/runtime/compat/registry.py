@@ -252,6 +252,16 @@ PATCHES: Final = (
         evidence=(WITHHELD,),
     ),
     Patch(
+        "worker.tracebacks:patch_code_copies",
+        fixes="Each failure and retry lists, pickles and unpickles the source position of every instruction"
+        " of the functions in its traceback.",
+        versions="billiard 4.2 and 4.3",
+        roles=Role.CONSUMER,
+        requires=("billiard.einfo:_Code.__init__(self, code)",),
+        test="test_einfo_equals_that_of_unpatched_billiard",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.task_log:patch_task_log",
         fixes="Logging that a task was received and succeeded takes a third of a short task's time. The log"
         " lines omit the sender and include up to 1,024 characters of the result.",

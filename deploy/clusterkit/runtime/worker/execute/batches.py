@@ -37,7 +37,7 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.internals import exception_of
-from clusterkit.runtime.compat.worker import prefork, task_log
+from clusterkit.runtime.compat.worker import prefork, task_log, tracebacks
 from clusterkit.runtime.compat.worker.request import (
     decoded_body,
     terminates_on_start,
@@ -221,7 +221,7 @@ class _Failure:
         elif isinstance(error, Retry | Ignore):
             stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
         try:
-            pickled = pickle.dumps(self._outcome)
+            pickled = tracebacks.dumps(self._outcome)
         except Exception:  # noqa: BLE001 - an exception's `__reduce__` may raise anything
             pickled = b""
         return _load_failure, (pickled, returned, stand_in, info.traceback)

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+import traceback
 from collections.abc import Iterator
 from typing import Any
 
@@ -330,6 +331,18 @@ def test_an_exception_that_cannot_be_unpickled_keeps_its_meaning(start: Start) -
     state.requests["c"].on_success = lambda outcome: reasons.append(outcome[1].exception.exc)
     worker.until(lambda: reasons)
     assert (type(reasons[0]), reasons[0].reason) == (Reject, "KeywordError(503)")
+
+
+def test_requests_get_the_frames_of_their_failures_and_share_the_source_positions(start: Start) -> None:
+    worker, infos = start(), list[Any]()
+    assert worker.batch("a b", a="fail", b="retry") == ["a", "b"]
+    for name in "ab":
+        state.requests[name].on_success = lambda outcome: infos.append(outcome[1])
+    worker.until(lambda: len(infos) == 2)
+    lines = [traceback.extract_tb(info.tb)[-1].line for info in infos]
+    assert lines == ['raise LookupError("no row")', 'raise Retry(exc=LookupError("no row"), when=5)']
+    failed, retried = (info.tb.tb_frame.f_code for info in infos)
+    assert failed._co_positions is retried._co_positions
 
 
 @contextlib.contextmanager
