@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import subprocess
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 from celery import Celery
 from playwright.sync_api import Locator, Page
 
+from clusterkit.ops.config import urls
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import pages, session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.task_listing import ListedTask
+from clusterkit.runtime.contract.task_listing import ListedTask, Listing
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.history import schema
@@ -28,6 +31,7 @@ from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.inputs.task_events import run
+from tests.support.servers.ports import free_ports
 from tests.support.stock import stockcelery
 
 pytestmark = pytest.mark.live_services("worker-default", "flower")
@@ -133,6 +137,64 @@ def test_flower_itself_receives_only_the_events_of_workers(page: Page, app: Cele
     wait_for(page, f"/tasks?search={app.send_task(ECHO).id}&state=succeeded", "1 task.")
     (node,) = eventually(lambda: page.request.get("/workers?json=1").json()["data"], what="a node is known")
     assert not [counter for counter in node if counter.startswith("task-")]
+
+
+@contextmanager
+def second_monitor(cluster: LiveCluster, folder: Path) -> Iterator[int]:
+    """Start another administrator's Flower, which records its own history in ``folder``. Yield its port."""
+    (port,) = free_ports(1)
+    options = folder / "options.py"
+    options.write_text(f"{(cluster.home / 'flower' / 'flower.py').read_text()}\nport = {port}\n")
+    deployed = psutil.Process(cluster.pid_of("flower"))
+    command = [f"--conf={options}" if word.startswith("--conf=") else word for word in deployed.cmdline()]
+    with subprocess.Popen(command, env=deployed.environ(), cwd=folder) as flower:
+        try:
+            yield port
+        finally:
+            flower.kill()
+    with session.operator_app(cluster.model).connection_for_write() as connection:
+        connection.default_channel.queue_delete((folder / schema.FILE).with_suffix(".queue").read_text())
+
+
+@pytest.mark.gate
+def test_the_commands_combine_the_histories_of_all_monitors(
+    page: Page, cluster: LiveCluster, app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def search(*ports: int) -> Listing:
+        monkeypatch.setattr(urls, "monitors", lambda _: [("127.0.0.1", port) for port in ports])
+        return pages.search(cluster.model, {"search": "monitored", "since": "1h"}, 1_000)
+
+    def is_recording(*ports: int) -> bool:
+        app.send_task(ECHO, ["monitored"]).get(timeout=WAIT_TIMEOUT)
+        with suppress(ClusterUnreachableError):
+            return bool(search(*ports)["tasks"])
+        return False
+
+    old = cluster.model.ports.flower
+    waiting = app.send_task(ECHO, ["monitored"], queue="io").id
+    wait_for(page, "/tasks?search=monitored", "1 task.")
+    with second_monitor(cluster, tmp_path) as new:
+        eventually(lambda: is_recording(new), what="the new monitor records", every=1)
+        with closing(sqlite3.connect(tmp_path / schema.FILE)) as database, database:
+            database.execute("INSERT INTO gaps VALUES (?, ?, 'a test')", (time.time() - 1, time.time()))
+        alone = search(new)
+        assert waiting not in [task["id"] for task in alone["tasks"]]
+        assert "a test" in alone["warnings"][-1]
+
+        listing = search(new, old)
+        ids = [task["id"] for task in listing["tasks"]]
+        assert len(ids) == len(set(ids))
+        assert ids[-1] == waiting
+        assert listing["warnings"] == []
+        for task_id in (waiting, waiting[:13]):
+            task = session.describe_task(cluster.model, task_id)
+            assert (task["id"], task["label"], task["name"]) == (waiting, "WAITING", ECHO)
+
+    (warning,) = search(old, new)["warnings"]
+    assert "history was not read" in warning
+    assert warning in session.describe_task(cluster.model, waiting)["notes"]
+    with session.operator_app(cluster.model).connection_for_write() as connection:
+        connection.default_channel.queue_purge("io")
 
 
 def test_a_viewer_searches_but_cannot_revoke(

@@ -1,17 +1,24 @@
-"""Reads the variables of Flower's pages, for commands that need the monitors' task history."""
+"""Reads Flower's pages on all monitors, for commands that need the task history.
+
+Each monitor records its own history, so each may lack a period that another has.
+"""
 
 from __future__ import annotations
 
 import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 import httpx
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE
+from clusterkit.ops.remote import histories
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -29,40 +36,64 @@ def search(cluster: Cluster, filters: dict[str, str], limit: int) -> Listing:
         BadInputError: a filter is invalid.
         ClusterUnreachableError: no monitor can read its history.
     """
-    page = read(cluster, "tasks", limit=limit, **filters)
-    if page["refusal"]:
-        raise BadInputError(page["refusal"])
-    listing: Listing = page["listing"]
+    pages, warnings = _read(cluster, "tasks", limit=limit, **filters)
+    answers = []
+    for host, page in pages:
+        if page["refusal"]:
+            raise BadInputError(page["refusal"])
+        gaps = [Gap(*gap) for gap in page["gaps"]] if "gaps" in page else None
+        answers.append(histories.Answer(host, page["listing"], gaps))
+    listing = histories.merge_listings(answers, filters, limit)
+    listing["warnings"] += warnings
     return listing
 
 
-def read(cluster: Cluster, path: str, **query: str | int) -> dict[str, Any]:
-    """Return the variables of the page at ``path``, from the first monitor that can provide them.
+def task(cluster: Cluster, task_id: str) -> dict[str, Any]:
+    """Return the Task page's description of a whole or shortened ``task_id``.
 
     Raises:
-        ClusterUnreachableError: no monitor can.
+        BadInputError: the monitors expand ``task_id`` to different ids.
+        ClusterUnreachableError: no monitor can read its history.
     """
+    pages, warnings = _read(cluster, f"task/{quote(task_id, safe='')}")
+    described = histories.merge_tasks([page for _, page in pages], task_id)
+    return described | {"notes": [*described["notes"], *warnings]}
+
+
+def _read(
+    cluster: Cluster, path: str, **query: str | int
+) -> tuple[list[tuple[str, dict[str, Any]]], list[str]]:
+    """Return each answering monitor with the variables of its page, and a warning for each other monitor."""
     (admin,) = (instance for instance in flower.instances(cluster) if not instance.read_only)
-    errors = []
-    for host, port in urls.monitors(cluster):
+    login = ("admin", secrets.of(cluster).flower["admin"])
+
+    def ask(monitor: tuple[str, int]) -> tuple[str, dict[str, Any]]:
+        host, port = monitor
         try:
             address = socket.gethostbyname(host) if cluster.on_hosts else host  # as in its certificate
             response = httpx.get(
                 f"{urls.scheme(cluster)}://{address}:{port}{admin.path}{path}",
                 params=query | {"format": "json"},
-                auth=("admin", secrets.of(cluster).flower["admin"]),
+                auth=login,
                 verify=cluster.has_ca and ssl.create_default_context(cafile=cluster.state_dir / CA_FILE),
                 timeout=_TIMEOUT,
                 trust_env=False,
             )
-            values = response.json() if response.is_success else {"unavailable": response.reason_phrase}
+            return host, response.json() if response.is_success else {"unavailable": response.reason_phrase}
         except (httpx.HTTPError, OSError, ValueError) as error:
-            values = {"unavailable": str(error) or type(error).__name__}
-        reason = values.get("unavailable") or values.get("history_error")
-        if not reason:
-            return dict(values)
-        errors.append(f"Flower on {host}: {reason}")
-    raise ClusterUnreachableError(
-        f"the task history is unavailable ({'; '.join(errors)})",
-        next_step=f"check {cluster.command('cluster status')}",
-    )
+            return host, {"unavailable": str(error) or type(error).__name__}
+
+    pages = []
+    errors = []
+    with ThreadPoolExecutor() as pool:
+        for host, page in pool.map(ask, urls.monitors(cluster)):
+            if reason := page.get("unavailable") or page.get("history_error"):
+                errors.append(f"Flower on {host}: {reason}")
+            else:
+                pages.append((host, page))
+    if not pages:
+        raise ClusterUnreachableError(
+            f"the task history is unavailable ({'; '.join(errors)})",
+            next_step=f"check {cluster.command('cluster status')}",
+        )
+    return pages, [f"A monitor's history was not read, and may have more ({error})." for error in errors]

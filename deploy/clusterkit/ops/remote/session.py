@@ -12,7 +12,6 @@ import contextlib
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
@@ -124,7 +123,7 @@ def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
         whole = task_info.whole_id(client, task_id)
         task = task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
     try:
-        task |= pages.read(cluster, f"task/{quote(whole, safe='')}").get("task", {})
+        task |= pages.task(cluster, whole)
     except ClusterUnreachableError as error:
         task["notes"].append(f"Only the result store was read: {error}.")
     return task

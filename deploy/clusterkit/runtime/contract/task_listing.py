@@ -1,8 +1,23 @@
-"""What Flower's Tasks page answers to `clusterkit task search`. Times are in ISO 8601."""
+"""What Flower's Tasks page answers to `clusterkit task search`. Times as text are in ISO 8601."""
 
 from __future__ import annotations
 
-from typing import TypedDict
+import time
+from typing import NamedTuple, TypedDict
+
+
+class Gap(NamedTuple):
+    """A period whose events may be missing, in Unix seconds."""
+
+    since: float
+    until: float
+    reason: str
+
+    @property
+    def warning(self) -> str:
+        """The sentence that a `Listing` has for this gap."""
+        since, until = (time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(moment)) for moment in self[:2])
+        return f"Events from {since} to {until} UTC may be missing: {self.reason}."
 
 
 class ListedTask(TypedDict):

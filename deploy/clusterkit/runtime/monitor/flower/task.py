@@ -88,13 +88,13 @@ class TaskPage(TaskView):
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the description of the task. A shortened id redirects to the whole id."""
-        task = await asyncio.to_thread(self._describe, path[0])
-        if not _is_unmatched(task):
-            return {"task": task}
+        values = await asyncio.to_thread(self._describe, path[0])
+        if not _is_unmatched(values["task"]):
+            return values
         whole = await asyncio.to_thread(self._expand, path[0])
         if whole == path[0]:
-            return {"task": task, "is_live": False}  # each update would read all the ids again
-        return {"task": await asyncio.to_thread(self._describe, whole), "redirect": [whole]}
+            return values | {"is_live": False}  # each update would read all the ids again
+        return await asyncio.to_thread(self._describe, whole) | {"redirect": [whole]}
 
     def _expand(self, short_id: str) -> str:
         known = history.recorded_ids(self.site.store)
@@ -103,6 +103,7 @@ class TaskPage(TaskView):
         return task_ids.expand(short_id, known)
 
     def _describe(self, task_id: str) -> dict[str, Any]:
+        """Return the `task`, and a `history_error` or the Unix time of its `last_event` (0 if none)."""
         describe = functools.partial(task_info.describe, self.site.store, self.site.file, task_id)
         try:
             task = describe(self._events)
@@ -115,8 +116,9 @@ class TaskPage(TaskView):
         except HistoryError as error:
             task = describe()
             task["notes"].append(f"Only the result store was read: {error}.")
-            return task
-        return task | {"children": task["children"] or children[: task_info.MAX_CHILDREN]}
+            return {"task": task, "history_error": str(error)}
+        task["children"] = task["children"] or children[: task_info.MAX_CHILDREN]
+        return {"task": task, "last_event": recorded.updated if recorded else 0}
 
     def _events(self, task_id: str) -> dict[str, Any]:
         task = HISTORY.task(task_id)
@@ -124,7 +126,9 @@ class TaskPage(TaskView):
 
     async def action(self, *path: str) -> Action:
         """Describe the revoke. Refuse a shortened id, which no worker would match with its task."""
-        if task_ids.is_short(path[0]) and _is_unmatched(await asyncio.to_thread(self._describe, path[0])):
+        if task_ids.is_short(path[0]) and _is_unmatched(
+            (await asyncio.to_thread(self._describe, path[0]))["task"]
+        ):
             raise BadInputError(
                 f"nothing was revoked, because the ID {path[0]} looks shortened", next_step="use the whole ID"
             )

@@ -22,7 +22,7 @@ from clusterkit.runtime.monitor.history.tasks import STATES
 from clusterkit.runtime.monitor.queues.dead_message import Selection
 
 if TYPE_CHECKING:
-    from clusterkit.runtime.contract.task_listing import ListedTask, Listing
+    from clusterkit.runtime.contract.task_listing import Gap, ListedTask, Listing
     from clusterkit.runtime.monitor.history.tasks import Task
 
 #: `Filter.state` -> the name of its view.
@@ -69,15 +69,16 @@ class TasksPage(TaskView):
         return f"{self.reverse_url(self.name)}?{query}"
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return the `listing` (see docs/reference/pages.md), or else a `refusal` or `history_error`."""
+        """Return the `listing` (docs/reference/pages.md) and `gaps`, or a `refusal` or `history_error`."""
         values = {"queues": self.site.file.queues, "names": [], "refusal": "", "history_error": ""}
         try:
             values["names"] = await asyncio.to_thread(HISTORY.names)
-            return values | {"listing": await asyncio.to_thread(self._listing)}
+            listing, gaps = await asyncio.to_thread(self._listing)
         except BadInputError as error:
             return values | {"listing": None, "refusal": f"{error}; {error.next_step}"}
         except HistoryError as error:
             return values | {"listing": None, "history_error": str(error)}
+        return values | {"listing": listing, "gaps": gaps}
 
     def _filter(self) -> Filter:
         filters = self.filters
@@ -110,7 +111,7 @@ class TasksPage(TaskView):
             raise BadInputError(f"{name} {text!r} is invalid", next_step="use a positive number")
         return int(text)
 
-    def _listing(self) -> Listing:
+    def _listing(self) -> tuple[Listing, list[Gap]]:
         wanted = self._filter()
         limit = min(self._number("limit", _PAGE_SIZE), _MAX_LISTED)
         page = self._number("page", 1)
@@ -118,11 +119,10 @@ class TasksPage(TaskView):
         has_more = len(tasks) > limit
         del tasks[limit:]
         total = HISTORY.count(wanted, _MAX_COUNTED) if has_more or page > 1 else len(tasks)
-        warnings = [
-            f"Events from {_utc(gap.since)} to {_utc(gap.until)} UTC may be missing: {gap.reason}."
-            for gap in HISTORY.gaps(wanted.since or 0)
-            if not wanted.until or gap.since < wanted.until
+        gaps = [
+            gap for gap in HISTORY.gaps(wanted.since or 0) if not wanted.until or gap.since < wanted.until
         ]
+        warnings = [gap.warning for gap in gaps]
         events = {task.id: self.reported(task) for task in tasks}
         try:
             states = task_info.summaries(self.site.store, events)
@@ -137,7 +137,7 @@ class TasksPage(TaskView):
                 f"Tasks that ended before {_utc(complete_since)} UTC may be missing: old tasks were deleted"
                 " early to save disk space, successes first. To keep more, raise history_max_mib."
             )
-        return {
+        listing: Listing = {
             "tasks": [cast("ListedTask", _row(task) | states[task.id]) for task in tasks],
             "total": total,
             "summary": self._summary(wanted, total),
@@ -146,6 +146,7 @@ class TasksPage(TaskView):
             "page": page,
             "has_more": has_more,
         }
+        return listing, gaps
 
     def _summary(self, wanted: Filter, total: int) -> str:
         """Return a sentence that compares the number of matches with the broker's count."""

@@ -13,6 +13,7 @@ import time
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import GONE, IN_BROKER, UNFINISHED, text
 
@@ -86,14 +87,6 @@ class Totals(NamedTuple):
     wait_max: float = 0
     run_mean: float | None = None
     run_max: float = 0
-
-
-class Gap(NamedTuple):
-    """A period whose events may be missing."""
-
-    since: float
-    until: float
-    reason: str
 
 
 class Coverage(NamedTuple):

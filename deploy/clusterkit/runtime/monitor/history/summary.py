@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime.monitor.history.queries import Filter, Gap, Totals
+from clusterkit.runtime.contract.task_listing import Gap
+from clusterkit.runtime.monitor.history.queries import Filter, Totals
 from clusterkit.runtime.monitor.history.schema import HOUR, MINUTE, MINUTES_KEPT
 
 if TYPE_CHECKING:
