@@ -12,6 +12,8 @@ from celery import Celery
 from playwright.sync_api import Page
 
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
@@ -109,3 +111,15 @@ def test_every_page_has_the_banner_for_a_viewer_too(
             for response in (viewer.get(path), http_get(f"{login[0]}/{path}", login[1:])):
                 assert response.text.count("<li>no scheduler is active") == 1, response.url
         assert 'data-tasks="/view/tasks?"' in viewer.get("").text
+
+
+def test_marks_a_rollback_and_a_release_whose_start_was_missed(page: Page, cluster: LiveCluster) -> None:
+    writer = Writer(cluster.home / "flower/state" / schema.FILE)
+    with contextlib.closing(writer.database), writer.database:
+        writer.database.execute("BEGIN IMMEDIATE")
+        writer.record([{"type": "worker-heartbeat", "hostname": "a@one", "release": "missed"}])
+        writer.record([{"type": "worker-online", "hostname": "a.b@one", "release": "good"}])
+    happened = page.get_by_label("What happened")
+    eventually(lambda: page.goto("/") and "Rollback" in str(happened.text_content()), what="a mark", every=1)
+    assert "good started again." in str(happened.text_content())
+    assert "missed was already running." in str(happened.text_content())

@@ -11,7 +11,7 @@ import re
 import sqlite3
 import time
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor.history import schema
@@ -87,6 +87,15 @@ class Totals(NamedTuple):
     wait_max: float = 0
     run_mean: float | None = None
     run_max: float = 0
+
+
+class ReleaseMark(NamedTuple):
+    """The first event of a release's first node."""
+
+    time: float
+    name: str
+    kind: Literal["release", "rollback", "seen"]
+    """A rollback starts a release that ran before the previous one. If "seen", the start was not recorded."""
 
 
 class Coverage(NamedTuple):
@@ -195,9 +204,20 @@ class History:
         query = f"SELECT {aggregates} {_FROM_TOTALS}"
         return self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[0]
 
-    def releases(self, since: float = 0) -> list[tuple[float, str]]:
-        """Return when the first node of each release or rollback was seen, and the release; oldest first."""
-        return self._rows("SELECT * FROM releases WHERE time >= :since ORDER BY time", since=since)
+    def releases(self, since: float = 0) -> list[ReleaseMark]:
+        """Return the marks of the releases and rollbacks from ``since`` on, oldest first."""
+        marks: list[ReleaseMark] = []
+        first: dict[str, ReleaseMark] = {}
+        for at, name in self._rows("SELECT time, name FROM releases ORDER BY abs(time)"):
+            mark = ReleaseMark(abs(at), name, "seen" if at < 0 else "release")
+            if name in first and at > 0:
+                previous = first[marks[-1].name]
+                # Two releases that were both already running send their heartbeats in any order.
+                if first[name].time < previous.time and {first[name].kind, previous.kind} != {"seen"}:
+                    mark = mark._replace(kind="rollback")
+            first.setdefault(name, mark)
+            marks.append(mark)
+        return [mark for mark in marks if mark.time >= since]
 
     def coverage(self) -> Coverage:
         """Return the period that the history covers."""

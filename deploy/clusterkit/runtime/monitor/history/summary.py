@@ -42,7 +42,12 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
     unknown = [Gap(0, history.coverage().since, "recording had not begun"), *gaps]
     points = history.series(since, now, step, name, queue)
     releases = history.releases(since)
-    charts: dict[str, Any] = {"step": step, "time": [*points], "gaps": unknown, "releases": releases}
+    lines = [
+        (mark.time, f"rollback to {mark.name}" if mark.kind == "rollback" else mark.name)
+        for mark in releases
+        if mark.kind != "seen"
+    ]
+    charts: dict[str, Any] = {"step": step, "time": [*points], "gaps": unknown, "releases": lines}
     for start, totals in points.items():
         is_unknown = totals == Totals() and any(
             gap.since < start + step and start < gap.until for gap in unknown
@@ -55,7 +60,7 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
     ]
     failing = _ranked(tasks, "failed")
     events = [
-        *({"kind": "release", "time": time, "release": release} for time, release in releases),
+        *({"kind": mark.kind, "time": mark.time, "release": mark.name} for mark in releases),
         *({"kind": "gap", "time": gap.since, **gap._asdict()} for gap in gaps),
     ]
     for task in failing:
@@ -126,7 +131,7 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
         failures = Filter(name=name, queue=queue, state="FAILURE", since=start, until=end)
         began, ran_on = history.first_failure(start, end, name, queue)
         # The latest release may be a withdrawn canary, so prefer the one that ran the task.
-        earlier = [(time, release) for time, release in releases if time <= began and ran_on in {"", release}]
+        earlier = [mark for mark in releases if mark.time <= began and ran_on in {"", mark.name}]
         yield {
             "kind": "burst",
             "time": began,
@@ -138,8 +143,10 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
             "after": earlier[-1] if earlier else None,
             # The first few failures may be unrelated, so a release right after them is a suspect too.
             "around": [
-                release
-                for time, release in releases
-                if began < time < end and history.count(replace(failures, until=time)) <= _MIN_EXCESS
+                mark.name
+                for mark in releases
+                if mark.kind != "seen"
+                and began < mark.time < end
+                and history.count(replace(failures, until=mark.time)) <= _MIN_EXCESS
             ],
         }

@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY_LEVELS
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import STATES, Task, number, text
@@ -49,6 +50,8 @@ class Writer:
         self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
         self._numbers: dict[str, int] = {}
         self._releases: dict[str, str] = {}
+        #: A node's name in the inventory -> the releases that its processes have run since its last start.
+        self._node_releases: dict[str, set[str]] = defaultdict(set)
         self.database = sqlite3.connect(path)
         try:
             schema.check_version(self.database)
@@ -97,9 +100,16 @@ class Writer:
         if self._releases.get(node) == release:
             return
         self._releases[node] = release
+        earlier = self._node_releases[logical(node)]
+        if earlier == {release}:  # the node has restarted or reconnected
+            return
+        if is_start:
+            earlier.clear()
+        earlier.add(release)
         known = [name for (name,) in self.database.execute("SELECT name FROM releases ORDER BY rowid")]
-        if release not in known or (is_start and release != known[-1]):  # the latter is a rollback
-            self.database.execute("INSERT INTO releases VALUES (?, ?)", (at, release))
+        if release not in known or (is_start and release != known[-1]):
+            # A negative time means that the release was already running. 1.0.0rc2 ignores such a row.
+            self.database.execute("INSERT INTO releases VALUES (?, ?)", (at if is_start else -at, release))
 
     def add_gap(self, since: float, until: float, reason: str) -> None:
         """Record that events between two Unix times may be missing. Adjacent gaps become one."""

@@ -180,7 +180,31 @@ def test_marks_a_release_and_a_rollback_once_each(path: Path) -> None:
     nodes = [("heartbeat", "r1"), ("online", "r2"), ("heartbeat", "r1"), ("online", "r2"), ("online", "r1")]
     for at, (kind, release) in enumerate(nodes, 1):
         history = record(path, [event("", "", at, type=f"worker-{kind}", release=release)])
-    assert history.releases() == [(1, "r1"), (2, "r2"), (5, "r1")]
+    assert history.releases() == [(1, "r1", "seen"), (2, "r2", "release"), (5, "r1", "rollback")]
+    assert history.releases(since=3) == [(5, "r1", "rollback")]
+
+
+@pytest.mark.parametrize(
+    ("events", "marks"),
+    [
+        ("heartbeat a@h r1, heartbeat a@i r1, online a@j r1", "seen r1"),
+        ("online a@h r1, heartbeat a@h r1, heartbeat a.b@h r2", "release r1, seen r2"),
+        (
+            "online a@h r1, online a.b@h r2, offline a@h r1, online a@h r1, online a.c@h r2",
+            "release r1, release r2, rollback r1, release r2",
+        ),
+        # A node of the old release restarts beside a canary.
+        ("heartbeat a@h r1, online a@i r2, offline a@h r1, online a@h r1", "seen r1, release r2"),
+        # The order of two first heartbeats does not say which release is older.
+        ("heartbeat a@h r2, heartbeat a@i r1, online a.b@i r2", "seen r2, seen r1, release r2"),
+    ],
+)
+def test_tells_a_start_a_first_heartbeat_and_a_rollback_apart(path: Path, events: str, marks: str) -> None:
+    reported = [
+        event("", "", at, type=f"worker-{kind}", hostname=node, release=release)
+        for at, (kind, node, release) in enumerate(map(str.split, events.split(",")), 1)
+    ]
+    assert ", ".join(f"{mark.kind} {mark.name}" for mark in record(path, reported).releases()) == marks
 
 
 def test_a_task_that_may_have_moved_on_in_a_gap_is_uncertain(path: Path) -> None:

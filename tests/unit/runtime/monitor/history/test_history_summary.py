@@ -39,7 +39,7 @@ def test_every_period_names_the_same_start_and_release_of_a_burst(tmp_path: Path
     history = record(tmp_path / "file", releases + usual + ended(range(4_000, 3_000, -10), error="new"))
     (burst,) = bursts(history, period)
     assert (burst["time"], burst["until"], burst["failed"]) == (NOW - 4_000, NOW - 3_000, 100)
-    assert (burst["after"], burst["around"]) == ((NOW - 4_030, "bad"), [])
+    assert (burst["after"], burst["around"]) == ((NOW - 4_030, "bad", "release"), [])
 
 
 def test_a_burst_keeps_its_times_and_release_after_its_tasks_were_retried(tmp_path: Path) -> None:
@@ -48,7 +48,8 @@ def test_a_burst_keeps_its_times_and_release_after_its_tasks_were_retried(tmp_pa
     record(tmp_path / "file", released("default", 900) + released("canary", 600) + failed)
     retried = [event for task_id in {event["uuid"] for event in failed} for event in run(task_id, NOW - 99)]
     (burst,) = bursts(record(tmp_path / "file", retried), "hour")
-    assert (burst["time"], burst["last"], burst["after"]) == (NOW - 290, NOW - 279, (NOW - 900, "default"))
+    assert (burst["time"], burst["last"]) == (NOW - 290, NOW - 279)
+    assert burst["after"] == (NOW - 900, "default", "release")
 
 
 def test_lists_bursts_separately_and_only_in_their_period(tmp_path: Path) -> None:
@@ -87,7 +88,18 @@ def test_filters_apply_to_charts_and_rankings(
 def test_does_not_blame_a_canary_that_did_not_run_the_failed_tasks(tmp_path: Path) -> None:
     releases = released("default", 900) + released("canary", 600)  # `ended` runs its tasks on `default@one`
     (burst,) = bursts(record(tmp_path / "file", releases + ended([90] * 5, error="down")), "hour")
-    assert burst["after"] == (NOW - 900, "default")
+    assert burst["after"] == (NOW - 900, "default", "release")
+
+
+def test_a_first_heartbeat_is_no_start_and_a_rollback_no_release(tmp_path: Path) -> None:
+    heartbeat = released("old", 100)[0] | {"type": "worker-heartbeat", "hostname": "new.b@one"}
+    rollback = heartbeat | {"type": "worker-online", "hostname": "new.c@one", "timestamp": NOW - 10}
+    failures = ended([110, *[90] * 5], error="down")
+    history = record(tmp_path / "file", [heartbeat, *failures, *released("new", 30), rollback])
+    found = summary.read(history, "hour", NOW)
+    assert [event["kind"] for event in found["events"]] == ["rollback", "release", "seen", "burst"]
+    assert found["events"][-1]["around"] == []
+    assert found["charts"]["releases"] == [(NOW - 30, "new"), (NOW - 10, "rollback to old")]
 
 
 def test_does_not_suspect_a_rollback_in_the_first_minute_of_a_burst(tmp_path: Path) -> None:
