@@ -248,7 +248,7 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     if state == states.PENDING and event:
         label = "DELAYED" if is_delayed else "WAITING"
     last_seen = ""
-    if event.get("uncertain") and state == event["state"] and not (is_stored and state == states.STARTED):
+    if _is_uncertain(state, last, event) and not (is_stored and state == states.STARTED):
         last_seen = label
         state = label = UNKNOWN
     if state != states.SUCCESS:
@@ -286,7 +286,8 @@ def _latest_state(result: Json, last: Json, links: Json, event: Json) -> Any:
     done = _seconds(result.get("date_done"))
     stored_at = max(done or 0, last.get("ended") or last.get("started") or 0)
     # Without attempts, the announcement may come from a producer, which must not change a known task.
-    if event.get("state") == states.PENDING and event.get("attempts") and event["sent"] > stored_at:
+    sent = event.get("sent") or 0  # unknown if the producer does not use clusterkit
+    if event.get("state") == states.PENDING and event.get("attempts") and sent > stored_at:
         return states.PENDING
     if last and done:
         return last["state"] if (last.get("started") or 0) > done else status
@@ -295,6 +296,17 @@ def _latest_state(result: Json, last: Json, links: Json, event: Json) -> Any:
     if last.get("sent") and links.get("resent") == str(last["sent"]):
         return status  # it waits for its next run
     return last["state"] if last and (last.get("ended") or status in states.ALL_STATES) else status
+
+
+def _is_uncertain(state: str, last: Json, event: Json) -> bool:
+    """Return whether the history doubts ``state``, and the ``last`` attempt adds nothing newer."""
+    if not event.get("uncertain"):
+        return False
+    if state == event["state"]:
+        return True
+    # The history has a purged task as PENDING, whereas the store still says why it was in the broker.
+    is_newer = (last.get("started") or 0) > event["timestamp"]
+    return state in IN_BROKER and event["state"] in IN_BROKER and not is_newer
 
 
 def _is_other_message(sent: float | None, attempts: list[Json]) -> bool:

@@ -7,6 +7,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +28,8 @@ from clusterkit.runtime.core.store import history, revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.flower.api import flower_fields
+from clusterkit.runtime.monitor.history.pruning import Pruner
+from clusterkit.runtime.monitor.history.writer import Writer
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import Results
@@ -491,6 +494,30 @@ def test_the_list_and_the_page_show_the_same_state(
             revokes.add(revokes.entries([task_id]), flower)
         assert task_info.summaries(flower, {task_id: event})[task_id]["label"] == label
     assert describe(store, task_id, event)["label"] == label
+
+
+@pytest.mark.parametrize("sent", [None, NOW - 100], ids=["no header", "header"])
+@pytest.mark.parametrize(("kind", "state"), [("cancelled", "REQUEUED"), ("retried", "RETRY")])
+def test_a_task_that_was_purged_between_two_attempts_is_unknown(  # noqa: PLR0913, PLR0917
+    store: Store, worker: Any, tmp_path: Path, sent: float | None, kind: str, state: str
+) -> None:
+    task_id = str(uuid.uuid4())
+    received, started, _ = task_events.run(task_id, NOW - 100)
+    events = [received | {"published": sent}, started, task_events.event(kind, task_id, NOW - 90)]
+    recorded = task_events.record(tmp_path / "history", events)
+    with closing(Writer(recorded.path).database) as database:
+        Pruner(database).mark_gone(["default"], NOW)
+    purged = recorded.task(task_id)
+    assert purged
+    event = flower_fields(purged) | {"attempts": purged.attempts}
+    history.write(worker, [record(task_id, state, NOW - 99)], 600)
+    with store_client(store.file("flower"), retry_for=0, timeout=WAIT_TIMEOUT) as flower:
+        listed = task_info.summaries(flower, {task_id: event})[task_id]
+    for task in (listed, describe(store, task_id, event)):
+        assert (task["state"], task["last_seen"]) == ("UNKNOWN", state)
+
+    history.write(worker, [record(task_id, state, NOW - 10)], 600)  # the history has missed this attempt
+    assert describe(store, task_id, event)["state"] == state
 
 
 def test_the_history_has_the_attempts_after_the_stores_records_expired(store: Store, tmp_path: Path) -> None:
