@@ -48,7 +48,7 @@ ENDINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "raises, with ignore_result": ("PENDING FAILURE", {"ignore_result": True}),
     "raises Ignore": ("PENDING", {}),
     "raises Reject": ("FAILURE", {}),
-    "runs out of retries": ("FAILURE RETRY", {}),  # as in Celery, a slow first run may store RETRY last
+    "runs out of retries": ("FAILURE", {}),
     "exits": ("FAILURE", {}),
     "returns an unstorable result": ("FAILURE", {}),
     "exceeds its time limit": ("FAILURE", {"time_limit": 1}),

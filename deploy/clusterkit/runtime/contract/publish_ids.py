@@ -10,6 +10,7 @@ record in the result backend.
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from celery import states
@@ -23,6 +24,23 @@ def marks(request: Any) -> dict[str, float]:
     The worker copies them into the task's result, to record which message produced the result.
     """
     return {name: value for name in (SENT, FIRST_SENT) if (value := request.get(name)) is not None}
+
+
+def publish_time(headers: Any) -> float:
+    """Return `SENT` for a message that carries ``headers``, in seconds since the epoch.
+
+    A retry or a replay carries the previous message's time, and gets a later one even if the clocks differ.
+    """
+    previous = headers.get(SENT)
+    return max(time.time(), previous + 0.001) if isinstance(previous, float) else time.time()
+
+
+def earlier_deliveries(request: Any) -> int:
+    """Return how often the broker has delivered the message of ``request`` before."""
+    if not (request.get("delivery_info") or {}).get("redelivered"):
+        return 0  # the headers may have been copied from another message
+    # From RabbitMQ 4.3, only the second header counts every delivery.
+    return max(int(request.get(name) or 0) for name in ("x-delivery-count", "x-acquired-count"))
 
 
 def called_at(request: Any) -> float | None:

@@ -178,6 +178,17 @@ def test_a_late_retry_state_keeps_the_success_of_the_retry_despite_clock_skew(wo
     assert worker.result == ("SUCCESS", "retry")
 
 
+def test_the_last_attempt_is_stored_although_the_task_resets_its_retries(worker: Worker) -> None:
+    message = worker.publish("retry")
+    message.headers[SENT] += 3_600
+    second = worker.retry_of(message)
+    second.headers["retries"] = 0  # as after `self.request.retries -= 1`
+    third = Context(worker.retry_of(second).headers)
+    worker.app.backend.store_result(worker.id, ValueError(), "FAILURE", request=third)
+    worker.retry_of(second)
+    assert worker.result[0] == "FAILURE"
+
+
 @pytest.mark.parametrize(("lost", "outcome"), [("first", "ack"), ("second", "requeue")])
 def test_a_lost_process_counts_as_a_success_only_for_the_same_publish(
     worker: Worker, lost: str, outcome: str

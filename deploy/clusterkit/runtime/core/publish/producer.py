@@ -322,7 +322,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
             options.setdefault("priority", priority)
             # A retry carries the headers of the previous message; replace its publish time.
             carried = options.get("headers") or {}
-            own: Headers = {SENT: time.time()}
+            own: Headers = {SENT: publish_ids.publish_time(carried)}
             if SENT in carried:
                 own[FIRST_SENT] = publish_ids.called_at(carried)
             headers = options["headers"] = extended(carried, own)

@@ -33,7 +33,7 @@ from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.config import hidden_arguments
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
     retry_timeout_of,
     store_addresses,
@@ -58,13 +58,6 @@ _CANCELLED: Final = "cancelled by Celery"
 _is_done: Final = ContextVar("is_done", default=False)
 #: The state of a task that reports its progress, as in the package celery-progress.
 PROGRESS: Final = "PROGRESS"
-#: Arguments: the expected value (empty for none), the new value, its lifetime in seconds (0: unlimited).
-COMPARE_AND_SET: Final = """
-if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
-if ARGV[3] == '0' then redis.call('SET', KEYS[1], ARGV[2])
-else redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3]) end
-return 1
-"""
 
 
 def store_settings(cluster: ClusterFile) -> dict[str, Any]:
@@ -262,10 +255,9 @@ class Backend(EncodingBackend):
         return Backoff()
 
     def write_state(self, task_id: Any, result: Any, state: str, traceback: Any, request: Any) -> Any:
-        """Store a task's state, protecting a stored SUCCESS from being overwritten by mistake.
+        """Store a task's state, unless it is outdated (`overwrites`). Unlike Celery, read nothing first.
 
-        Only another SUCCESS, or a task that was sent later with the same id, overwrites a SUCCESS. Unlike
-        Celery, this method stores SUCCESS without reading the old state first. That saves a round trip.
+        A success is always stored, even that of an earlier attempt: it has continued the task's workflow.
 
         Raises:
             ResultTooLargeError: the result exceeds the limit. Celery stores this as the task's failure.
@@ -284,7 +276,7 @@ class Backend(EncodingBackend):
             size_limits.check_result(self.encode(result))
         key = self.get_key_for_task(task_id)
         if state != states.SUCCESS:
-            self.ensure(self._set_unless_succeeded, (key, stored, request or {}, self.expires_of(state)))
+            overwrites.store(self, key, stored, meta, self.expires_of(state))
         else:
             self.store_success(key, stored)
         return result
@@ -293,21 +285,6 @@ class Backend(EncodingBackend):
         """Return the seconds for which a result in ``state`` is kept; 0 means forever."""
         of_failures = getattr(self, "failure_expires", self.expires)  # new in Celery 5.7
         return (of_failures if state == states.FAILURE else self.expires) or 0
-
-    def _set_unless_succeeded(self, key: Any, value: Any, request: Any, expires: int) -> None:
-        while True:
-            stored = self.client.get(key)
-            before = self.decode(stored) if stored else {"status": states.PENDING}
-            if before["status"] == states.SUCCESS and not publish_ids.supersedes(request, before):
-                return
-            with self.client.pipeline(transaction=False) as pipe:
-                pipe.eval(COMPARE_AND_SET, 1, key, stored or b"", value, expires)
-                self.request_confirmation(pipe)
-                replies = pipe.execute()
-            if replies[0]:
-                self.check_confirmation(replies)
-                self.client.publish(key, value)
-                return
 
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
@@ -322,6 +299,8 @@ class Backend(EncodingBackend):
         if not request:
             return meta
         meta |= publish_ids.marks(request)
+        if state != states.SUCCESS:
+            meta |= overwrites.marks(request)
         is_early = state == states.SUCCESS and not _is_done.get()
         if is_early and SENT in meta and (request.get("chain") or request.get("callbacks")):
             meta.setdefault(FIRST_SENT, meta.pop(SENT))  # so that it does not pass `publish_ids.succeeded`

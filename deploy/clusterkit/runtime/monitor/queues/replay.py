@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 import uuid
 from collections import Counter
 from collections.abc import Callable
@@ -232,7 +231,7 @@ def for_replay(dead: DeadLetter) -> Message:
     if dead.has_expired:
         headers["expires"] = None
     if SENT in message.headers:
-        headers[SENT] = time.time()
+        headers[SENT] = publish_ids.publish_time(kept)
     priority = kept.pop(PRIORITY, None)
     properties = {"priority": priority} if isinstance(priority, int) else {}
     return replace(message, properties=message.properties | properties, headers=extended(kept, headers))

@@ -29,7 +29,6 @@ from clusterkit.runtime.compat.amqp.delays import broker_can_delay
 from clusterkit.runtime.contract.headers import DELIVERIES, TURN, Headers
 from clusterkit.runtime.contract.store_keys import RATES
 from clusterkit.runtime.core.config import task_keys
-from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.worker.admit.step import Answer, Policy
 from clusterkit.runtime.worker.settle.republish import Delay
@@ -56,6 +55,12 @@ _RECHECK, _RECHECK_PER_TASK = 30.0, 0.5
 _MAX_SCHEDULES: Final = 10_000
 #: Seconds to wait for the result store, and to skip it after a failure.
 _TIMEOUT, _RETRY_DELAY = 1.0, 10.0
+#: Arguments: the expected value (empty for none), the new value, its lifetime in seconds.
+_COMPARE_AND_SET: Final = """
+if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
+redis.call('SET', KEYS[1], ARGV[2], 'EX', ARGV[3])
+return 1
+"""
 
 
 @dataclass
@@ -151,7 +156,7 @@ class ClusterRate(Rate):
             may_start, at = schedule.reserve(now, self.per_second, **task)
             kept = math.ceil(max(schedule.end, at, now) - now + 1 / self.per_second + _TURN_EXPIRY)
             updated = json.dumps(astuple(schedule))
-            if self.store.eval(backend.COMPARE_AND_SET, 1, key, stored or b"", updated, kept):
+            if self.store.eval(_COMPARE_AND_SET, 1, key, stored or b"", updated, kept):
                 return now, may_start, at
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.store_keys import REQUEUED
 from clusterkit.runtime.core.backoff import Backoff
@@ -53,7 +54,7 @@ class RequeueLog:
         try:
             with self._store.pipeline(transaction=False) as commands:
                 for request in (each.request_dict for each in requests):
-                    commands.rpush(_key(request), _earlier_deliveries(request))
+                    commands.rpush(_key(request), publish_ids.earlier_deliveries(request))
                     commands.expire(_key(request), _EXPIRES)
                 commands.execute()
         except (RedisError, OSError) as error:
@@ -65,7 +66,7 @@ class RequeueLog:
 
 def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
     """Set the request's ``redelivered`` flag to False if no earlier delivery ever started the task."""
-    earlier = _earlier_deliveries(request)
+    earlier = publish_ids.earlier_deliveries(request)
     if not earlier or not (store := backend.store_of(app)):
         return
     try:
@@ -91,10 +92,3 @@ def has_uncounted_delivery(message: Message) -> bool:
 
 def _key(request: Mapping[str, Any]) -> str:
     return f"{REQUEUED}{request['id']}:{request.get('retries')}:{request.get(SENT)}"
-
-
-def _earlier_deliveries(request: Mapping[str, Any]) -> int:
-    if not (request.get("delivery_info") or {}).get("redelivered"):
-        return 0  # the headers may have been copied from another message
-    # From RabbitMQ 4.3, only the second header counts every delivery.
-    return max(int(request.get(name) or 0) for name in ("x-delivery-count", "x-acquired-count"))
