@@ -23,7 +23,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.internals import is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
-from clusterkit.runtime.compat.worker import tracer
+from clusterkit.runtime.compat.worker import soft_limit, tracer
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config import task_keys
@@ -64,10 +64,10 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         unique.share_result,
     )
     around_function = (
-        unique.reuse_result,
-        task_keys.checking_maps,
         _protect_next_steps,
         _require_completion,
+        unique.reuse_result,
+        task_keys.checking_maps,
         # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
     )
     for task in app.tasks.values():
@@ -129,6 +129,7 @@ def _contain_errors(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     @stacks.marks_task
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         try:
+            soft_limit.start()
             server_waits.running.set(uuid)
             outcome = run(uuid, args, kwargs, request or {})
         except (RedisError, SoftTimeLimitExceeded) as error:
@@ -181,13 +182,18 @@ def _export_span(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
-    """Stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent."""
+    """Keep the soft time limit from interrupting what follows the function.
+
+    Also stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent.
+    """
 
     def call(*args: Any, **kwargs: Any) -> Any:
         request = task.request
         if task.name == "celery.chord_unlock":
+            soft_limit.end()  # its function sends a chord's body
             args = (args[0], chord_bodies.guarded(task, request, args[1]), *args[2:])
         result = body(*args, **kwargs)
+        soft_limit.end()
         if request.chord:
             request.chord = chord_bodies.guarded(task, request, request.chord)
         if request.chain or request.callbacks:
@@ -204,6 +210,7 @@ def _require_completion(_task: Any, body: Callable[..., Any]) -> Callable[..., A
         try:
             result = body(*args, **kwargs)
         except BaseException as error:
+            soft_limit.end()
             if isinstance(error, Exception) or failures.is_termination(error):
                 raise
             raise failures.TaskExitedError(

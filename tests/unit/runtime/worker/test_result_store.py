@@ -351,7 +351,6 @@ def test_a_result_that_the_store_refuses_permanently_requeues_the_message(
 @pytest.mark.parametrize(
     ("value", "track_started", "expected"),
     [
-        ("kept", False, ("ack", "SUCCESS", "kept")),
         ("kept", True, ("requeue", "PENDING", None)),
         ("progress", False, ("ack", "SUCCESS", "cleaned up")),
     ],

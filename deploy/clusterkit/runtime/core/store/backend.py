@@ -204,7 +204,7 @@ class Backend(EncodingBackend):
         return self.fail_fast_client.mget(keys)
 
     def store_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
-        """Store a task's state. If the soft time limit interrupts storing the task's outcome, write again.
+        """Store a task's state.
 
         Raises:
             Reject: the soft time limit expired before the task could start. The message is requeued.
@@ -219,9 +219,7 @@ class Backend(EncodingBackend):
                     " waited for the result store. If this repeats, check the result store's health",
                     requeue=True,
                 ) from error
-            if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # a progress update
-                raise
-            return super().store_result(task_id, result, state, *args, **options)  # the limit fires only once
+            raise
 
     def mark_as_done(self, *args: Any, **options: Any) -> None:
         """Store the success of a task that has returned."""

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.canvas import chord, group, maybe_signature
-from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
@@ -106,9 +105,6 @@ class ChordBackend(ReplicatedBackend):
         try:
             super().mark_as_done(task_id, result, request, *args, **options)
             self._store_unstored()
-        except SoftTimeLimitExceeded:  # it fires only once, and a task is never counted twice
-            _unstored.set(None)
-            super().mark_as_done(task_id, result, request, *args, **options)
         finally:
             _unstored.reset(token)
 

@@ -14,6 +14,7 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compat.worker import soft_limit
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.store import backend as results
@@ -51,6 +52,7 @@ def _finish_from_store(task: Any, request: Context) -> bool:
         return False
     if (request.callbacks or request.chain) and not stored.get("children"):
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
+    soft_limit.end()  # the function has ended, in an earlier delivery
     if request.chord:
         # The first run may have died between storing the result and counting it. No part counts twice.
         request.chord = chord_bodies.guarded(task, request, request.chord)

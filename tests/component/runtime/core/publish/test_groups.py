@@ -493,20 +493,3 @@ def test_on_a_shared_backend_each_wait_gets_the_messages_of_its_own_tasks(faults
     for wait, result, own in zip(waits, results, seen, strict=True):
         wait.join()
         assert {meta["task_id"] for meta in own} <= {member.id for member in result}
-
-
-def test_a_soft_time_limit_while_a_header_task_is_stored_loses_neither_result_nor_count(
-    faults: Faults, app: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    result = chord(members(app, 2), app.tasks["other"].s()).delay()
-    with app_of(faults, "worker") as worker:
-        for message in taken(faults):
-
-            def interrupt(*_: Any) -> None:
-                monkeypatch.undo()
-                raise SoftTimeLimitExceeded
-
-            monkeypatch.setattr(worker.backend, "try_together", interrupt)
-            finish(worker, message, 5)
-    assert result.parent.get(timeout=WAIT_TIMEOUT) == [5, 5]
-    assert numbers(faults) == [[5, 5]]
