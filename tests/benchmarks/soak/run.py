@@ -31,6 +31,7 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History
+from clusterkit.runtime.monitor.history.recorder import default_size
 from clusterkit.runtime.monitor.history.tasks import UNFINISHED
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.soak.ledger import FAILURES, Ledger, Runs
@@ -304,7 +305,8 @@ class Soak:
         gaps = len(history.gaps())
         tasks = history.count(Filter(), -1)
         outcome = f"{tasks:,} tasks in {size:,.0f} MiB, {unfinished:,} unfinished, {gaps} gaps"
-        if size > self.model.history_max_mib or (unfinished and not gaps):
+        limit = self.model.history_max_mib or default_size(history.path.parent) / _MIB
+        if size > limit or (unfinished and not gaps):
             raise MeasureError(outcome)
         return outcome
 

@@ -248,8 +248,9 @@ class Settings(Model):
     history_days: int = Field(default=7, ge=1, le=366)
     """Days for which the [task history](../history.md) keeps a task after its last event."""
 
-    history_max_mib: int = Field(default=2_048, ge=32)
-    """Size of the task history on each monitor, in MiB. The oldest successes are dropped first."""
+    history_max_mib: int | None = Field(default=None, ge=32)
+    """Size of the task history on each monitor, in MiB. The oldest successes are dropped first. The default
+    is an eighth of the monitor's disk, from 2 to 16 GiB."""
 
     history_arguments: bool = True
     """Whether the task history records arguments and results. It always records errors."""

@@ -18,12 +18,16 @@ _HALF: Final = 0.5
 
 
 class PeriodWatch:
-    """Compares the history with the ``seconds`` that it should hold. Call `update` once a minute."""
+    """Compares the history with the ``seconds`` that it should hold. Call `update` once a minute.
 
-    def __init__(self, seconds: int) -> None:
+    ``limit`` describes the size limit for a reader.
+    """
+
+    def __init__(self, seconds: int, limit: str) -> None:
         #: How the history falls short, or "".
         self.remark = ""
         self._seconds = seconds
+        self._limit = limit
         self._samples: deque[tuple[float, float]] = deque(maxlen=_DAY // MINUTE)
 
     def update(self, now: float, coverage: Coverage, fullness: float) -> None:
@@ -38,8 +42,8 @@ class PeriodWatch:
             duration(max(int(now - coverage.complete_since(state)), 0)) for state in ("", "FAILURE")
         )
         return (
-            f"the size limit has cut the task history to {tasks} instead of {duration(self._seconds)};"
-            f" it has the failed tasks of {failures}"
+            f"the size limit ({self._limit}) has cut the task history to {tasks} instead of"
+            f" {duration(self._seconds)}; it has the failed tasks of {failures}"
         )
 
     def _forecast(self, now: float, fullness: float) -> str:
@@ -51,6 +55,6 @@ class PeriodWatch:
         if seconds_left > _DAY or seconds_to_fill > self._seconds:
             return ""
         return (
-            "at its recent growth, the task history will reach its size limit in"
+            f"at its recent growth, the task history will reach its size limit ({self._limit}) in"
             f" {duration(int(seconds_left))}, and then hold less than {duration(self._seconds)}"
         )

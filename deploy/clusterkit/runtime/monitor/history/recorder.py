@@ -42,6 +42,9 @@ _FAR_BEHIND: Final = 300
 _TRANSACTION: Final = _MIB
 #: The lowest `history_max_mib`, in bytes. The history may use this much even on a nearly full disk.
 _SMALLEST: Final = 32 * _MIB
+#: The default size is this share of the disk, within these bytes. 16 GiB hold a week at 100 tasks a second.
+_DISK_SHARE: Final = 1 / 8
+_DEFAULT_SIZES: Final = (2_048 * _MIB, 16_384 * _MIB)
 #: The suffix of a file that says why the history was set aside, until the new history has that gap.
 _REPLACED: Final = ".replaced"
 
@@ -59,7 +62,7 @@ class Recorder(threading.Thread):
         path: Path,
         *,
         days: int,
-        max_mib: int,
+        max_mib: int | None,
         reserve_mib: int,
         arguments: bool,
         silent_queues: Collection[str] = (),
@@ -72,8 +75,9 @@ class Recorder(threading.Thread):
         self._path = path.absolute()
         self._old = self._path.with_suffix(f".old{path.suffix}")
         self._seconds = days * 24 * schema.HOUR
-        self.period = PeriodWatch(self._seconds)
-        self._max_bytes = max_mib * _MIB
+        self._max_bytes = max_mib * _MIB if max_mib else default_size(self._path.parent)
+        limit = f"{self._max_bytes // _MIB:,} MiB{'' if max_mib else ', the default for its disk'}"
+        self.period = PeriodWatch(self._seconds, limit)
         self._reserve = reserve_mib * _MIB
         self._arguments = arguments
         self._silent_queues = silent_queues
@@ -251,6 +255,12 @@ class _Session:
                 database.execute("UPDATE progress SET until = ?", (until,))
             self._until = until
         return until
+
+
+def default_size(directory: Path) -> int:
+    """Return the bytes that a history in ``directory`` may use if `history_max_mib` is not set."""
+    smallest, largest = _DEFAULT_SIZES
+    return min(max(int(shutil.disk_usage(directory).total * _DISK_SHARE), smallest), largest)
 
 
 def _delete(database: Path) -> None:
