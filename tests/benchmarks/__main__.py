@@ -207,7 +207,7 @@ def run_startup(options: argparse.Namespace, console: Console, errors: Console) 
 
 
 def run_history(options: argparse.Namespace, console: Console, errors: Console) -> None:
-    """Measure Flower and the history's recorder, and print their table."""
+    """Measure the task history, and print its table."""
     there = machine.hardware(ROOT)
     if options.against:
         there["other checkout"] = machine.hardware(options.against)["kit"]
@@ -215,8 +215,7 @@ def run_history(options: argparse.Namespace, console: Console, errors: Console) 
         functools.partial(errors.out, highlight=False),
         against=options.against,
         repeats=1 if options.quick else options.repeats,
-        port_base=options.port_base,
-        quick=options.quick,
+        tasks=5_000 if options.quick else history.TASKS,
     )
     if options.json:
         console.print_json(data=[{"bench": history.NAME, "machine": there, "results": results}])
