@@ -67,6 +67,7 @@ nav:
       - howto/release.md
       - howto/operate.md
       - howto/pages.md
+      - howto/logins.md
       - howto/failed-tasks.md
       - howto/schedule.md
       - howto/pools.md

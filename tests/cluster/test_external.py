@@ -64,7 +64,7 @@ def trust(cluster: LabCluster) -> ssl.SSLContext:
 
 
 def flower_workers(cluster: LabCluster) -> set[str]:
-    url, login = urls.flower_pages(cluster.model)["viewer"], secrets.of(cluster.model).flower["viewer"]
+    url, login = urls.flower(cluster.model), secrets.of(cluster.model).flower["viewer"]
     options = {"verify": trust(cluster), "timeout": WAIT_TIMEOUT, "trust_env": False}
     return hosts_in(httpx.get(f"{url}workers?json=1", auth=("viewer", login), **options).text)  # type: ignore[arg-type]
 

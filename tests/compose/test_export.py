@@ -88,7 +88,7 @@ class Notes:
         return set(self.compose("exec", "db", "psql", "-Atc", "SELECT text FROM notes").splitlines())
 
     def flower(self, path: str) -> Any:
-        user, password = (self.folder / "cluster/secrets/flower-login").read_text().strip().split(":")
+        user, password = (self.folder / "cluster/secrets/flower-login").read_text().split()[0].split(":")
         url = f"http://127.0.0.1:{PORT_BASE + 555}/api/{path}"
         return httpx.get(url, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).json()
 

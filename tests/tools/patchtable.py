@@ -73,7 +73,7 @@ and in modules. | An existing value is never replaced. |
 
 | Target | Purpose | If the target has changed |
 | --- | --- | --- |
-| `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), in place of Flower's own. | \
+| `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), in place of Flower's own; check logins. | \
 Flower does not start. |
 | `flower.urls.settings` | Load the kit's templates beside Flower's. | Flower does not start. |
 | Flower's templates | Add tabs, styles and the banner; omit unused scripts. | The edit is skipped with a \

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import psutil
 import pytest
 from celery import Celery
@@ -284,6 +285,32 @@ def test_flower_target_prints_the_url_and_where_the_password_is(cluster: LocalCl
     output = cluster.make("flower").stdout
     assert f"http://127.0.0.1:{PORT_BASE + 555}/" in output
     assert "flower --passwords" in output
+
+
+@pytest.mark.gate
+def test_a_password_is_replaced_and_a_person_removed_without_restarting_a_worker(
+    cluster: LocalCluster,
+) -> None:
+    def passwords() -> dict[str, str]:
+        return dict(json.loads(cluster.make("flower", "PASSWORDS=1", "JSON=1").stdout)["passwords"])
+
+    def admitted(logins: dict[str, str]) -> list[str]:
+        url = f"http://127.0.0.1:{cluster.model.ports.flower}/queues"
+        return [
+            user for user in logins if httpx.get(url, auth=(user, logins[user]), trust_env=False).is_success
+        ]
+
+    old, pids, inventory = passwords(), cluster.pids(), cluster.variables.read_text()
+    assert admitted(old) == ["admin", "viewer"]
+    try:
+        cluster.variables.write_text(f"{inventory}logins: {{admin: administrator, ann: viewer}}\n")
+        cluster.make("login-rotate", "NAME=admin")
+        assert (admitted(old), admitted(passwords())) == ([], ["admin", "ann"])
+        assert {name for name, pid in cluster.pids().items() if pid != pids[name]} == {"flower"}
+    finally:
+        cluster.variables.write_text(inventory)
+        cluster.up()
+    assert admitted(old) == [], "a login that is added again has a new password"
 
 
 @pytest.mark.gate

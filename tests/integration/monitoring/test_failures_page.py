@@ -104,7 +104,7 @@ def page(cluster: LocalCluster) -> Iterator[Page]:
 
 @pytest.fixture(scope="module")
 def flower(cluster: LocalCluster) -> tuple[Celery, ClusterFile]:
-    """The app and the credentials with which the administrator's Flower uses an `Index`."""
+    """The app and the credentials with which Flower uses an `Index`."""
     own, retry = (ClusterFile.load(cluster.home / "flower" / name) for name in ("cluster.json", "retry.json"))
     return join(configure(Celery(set_as_current=False)), own), retry
 

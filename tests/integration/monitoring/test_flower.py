@@ -48,10 +48,8 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
 
 
 @pytest.fixture(scope="module")
-def viewer(
-    cluster: LocalCluster, login: tuple[str, str, str], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[httpx.Client]:
-    with browser.viewer(cluster, login, tmp_path_factory.mktemp("viewer")) as web:
+def viewer(cluster: LocalCluster) -> Iterator[httpx.Client]:
+    with browser.viewer(cluster) as web:
         yield web
 
 
@@ -197,9 +195,9 @@ def test_task_is_listed_and_its_page_shows_the_details(
 def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
     page.goto("/broker")
     tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
-    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures"]
+    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures", "Audit"]
     assert page.url.endswith("/queues")
-    assert viewer.get("broker", follow_redirects=True).url.path == "/view/queues"
+    assert viewer.get("broker", follow_redirects=True).url.path == "/queues"
 
 
 def test_the_api_reports_the_queue_lengths(login: tuple[str, str, str], cluster: LocalCluster) -> None:
@@ -288,15 +286,13 @@ def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
         cluster.make("failed-drop", "DEAD=1", f"ID={result.id}", "YES=1")
 
 
-def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
-    viewer: httpx.Client, app: Celery
-) -> None:
+def test_a_viewer_lists_failures_but_cannot_retry(viewer: httpx.Client, app: Celery) -> None:
     result = app.send_task(DRILL, ["flower", 0, 0, "memory_error"])
     eventually(lambda: result.id in viewer.get("failures").text, what="the page lists the failure", every=0.5)
     listing = viewer.get("failures").text
-    assert 'href="/view/failures?' in listing
+    assert 'href="/failures?' in listing
     assert 'method="post"' not in listing
-    assert 'href="/view/kit/kit.css?' in listing
+    assert 'href="/kit/kit.css?' in listing
     assert ".kit-table" in viewer.get("kit/kit.css").text
     for action in ("retry", "drop"):
         for source in ("failed", "dead"):
@@ -450,7 +446,7 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         browser.confirm(page, "Retry")
         shows(page, failing, "2 ✕ FAILURE")
 
-        assert viewer.get(f"task/{held[:13]}").headers["Location"] == f"/view/task/{held}"
+        assert viewer.get(f"task/{held[:13]}").headers["Location"] == f"/task/{held}"
         shows(page, held[:13], "Terminate")
         assert page.url.endswith(f"/task/{held}")
         page.get_by_role("button", name="Terminate").click()

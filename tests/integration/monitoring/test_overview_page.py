@@ -106,11 +106,11 @@ def test_every_page_has_the_banner_for_a_viewer_too(
         "schedule",
         "failures",
     )
-    with browser.viewer(cluster, login, tmp_path) as viewer:
+    with browser.viewer(cluster) as viewer:
         for path in paths:
             for response in (viewer.get(path), http_get(f"{login[0]}/{path}", login[1:])):
                 assert response.text.count("<li>no scheduler is active") == 1, response.url
-        assert 'data-tasks="/view/tasks?"' in viewer.get("").text
+        assert 'data-tasks="/tasks?"' in viewer.get("").text
 
 
 def test_marks_a_rollback_and_a_release_whose_start_was_missed(page: Page, cluster: LiveCluster) -> None:

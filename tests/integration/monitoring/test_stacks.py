@@ -317,7 +317,7 @@ def test_only_the_administrators_task_page_leads_to_the_stack(
         secrets.of(cluster.model).flower["admin"],
     )
     task_id = node.start("deadlock")
-    with browser.opened(*login) as page, browser.viewer(cluster, login, tmp_path) as viewer:
+    with browser.opened(*login) as page, browser.viewer(cluster) as viewer:
 
         def shows(path: str, text: str) -> None:
             eventually(lambda: page.goto(path) and page.get_by_text(text).count(), what=text, every=0.5)

@@ -141,7 +141,7 @@ def test_flower_itself_receives_only_the_events_of_workers(page: Page, app: Cele
 
 @contextmanager
 def second_monitor(cluster: LiveCluster, folder: Path) -> Iterator[int]:
-    """Start another administrator's Flower, which records its own history in ``folder``. Yield its port."""
+    """Start another Flower, which records its own history in ``folder``. Yield its port."""
     (port,) = free_ports(1)
     options = folder / "options.py"
     options.write_text(f"{(cluster.home / 'flower' / 'flower.py').read_text()}\nport = {port}\n")
@@ -202,9 +202,9 @@ def test_a_viewer_searches_but_cannot_revoke(
 ) -> None:
     task_id = app.send_task(ECHO, ["viewed"], queue="io").id
     wait_for(page, "/tasks?search=viewed", "1 task.")
-    with browser.viewer(cluster, login, tmp_path) as viewer:
+    with browser.viewer(cluster) as viewer:
         listing = viewer.get("tasks?search=viewed").text
-        assert f'href="/view/task/{task_id}"' in listing
+        assert f'href="/task/{task_id}"' in listing
         assert 'method="post"' not in listing
         assert viewer.get(f"api/task/info/{task_id}").json()["state"] == "PENDING"
         browser.assert_refused(viewer, "tasks", id=task_id)

@@ -1,21 +1,20 @@
-"""Drives Flower's pages in a real Chromium, and starts a read-only Flower beside a local cluster's own."""
+"""Drives Flower's pages in a real Chromium, or with an HTTP client."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
-import psutil
 import pytest
 from playwright.sync_api import Page, sync_playwright
 
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
-from tests.support.servers.ports import free_ports
+from clusterkit.ops.config import urls
+from clusterkit.ops.state.credentials import secrets
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster
 
 #: These flags stop Chromium's start-up network requests, which may be blocked.
 _QUIET = [
@@ -67,31 +66,18 @@ def check_layout(page: Page, name: str) -> None:
 
 
 @contextlib.contextmanager
-def viewer(cluster: LocalCluster, login: tuple[str, str, str], folder: Path) -> Iterator[httpx.Client]:
-    """Start a read-only Flower under the prefix `/view`, as hosts have it. Yield a viewer's client."""
-    (port,), options = free_ports(1), folder / "viewer.py"
-    shared = (cluster.home / "flower" / "flower.py").read_text().partition("pages.install(")[0]
-    changes = f"port = {port}\nread_only = True\nurl_prefix = 'view'\n"
-    admin = f"{login[0]}/", ":".join(login[1:])
-    options.write_text(f"{shared}{changes}basic_auth = ['viewer:views']\npages.install(admin={admin})\n")
-    deployed = psutil.Process(cluster.pid_of("flower"))
-    command = [f"--conf={options}" if word.startswith("--conf=") else word for word in deployed.cmdline()]
-    url = f"http://127.0.0.1:{port}/view/"
-    with (
-        subprocess.Popen(command, env=deployed.environ(), cwd=deployed.cwd()) as flower,
-        httpx.Client(base_url=url, auth=("viewer", "views"), timeout=WAIT_TIMEOUT, trust_env=False) as web,
-    ):
+def client(cluster: LocalCluster, user: str) -> Iterator[httpx.Client]:
+    """Yield an HTTP client that is logged in as ``user``, and has the cookie `_xsrf`."""
+    model = cluster.model
+    login = user, secrets.of(model).flower[user]
+    with httpx.Client(base_url=urls.flower(model), auth=login, timeout=WAIT_TIMEOUT, trust_env=False) as web:
+        web.get("workers").raise_for_status()
+        yield web
 
-        def is_up() -> bool:
-            with contextlib.suppress(httpx.ConnectError):
-                return web.get("workers").is_success  # also sets the cookie `_xsrf`
-            return False
 
-        try:
-            eventually(is_up, what="the read-only Flower answers", every=0.5)
-            yield web
-        finally:
-            flower.terminate()
+def viewer(cluster: LocalCluster) -> contextlib.AbstractContextManager[httpx.Client]:
+    """Return a `client` with the default viewer's login."""
+    return client(cluster, "viewer")
 
 
 def assert_refused(web: httpx.Client, path: str, **form: str) -> None:

@@ -132,9 +132,7 @@ class Thief:
         return httpx.get(url, auth=(user, password), verify=self.tls, timeout=60).status_code
 
     def _web_logins(self) -> dict[str, bool]:
-        pages = [
-            (url, user, self.secrets.flower[user]) for user, url in urls.flower_pages(self.model).items()
-        ]
+        pages = [(urls.flower(self.model), *login) for login in self.secrets.flower_passwords.items()]
         pages += [(urls.metrics(self.model)[0], *login) for login in self.secrets.metrics.items()]
         pages += [
             (f"{url}api/whoami", *self.login(user))

@@ -36,7 +36,7 @@ class Root(_Headed):
         "Get started": "init, check, cluster up, dev, submit",
         "Every day": "cluster status, cluster logs, cluster release, task show, failed list, flower",
         "Operate": "cluster, task, failed, queue, schedule, worker, host, broker",
-        "Credentials": "secrets, producer, tls",
+        "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
     }
 

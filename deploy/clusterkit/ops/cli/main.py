@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import webbrowser
 from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
@@ -21,6 +19,7 @@ from clusterkit.ops.cli import (
     fixture,
     headings,
     init,
+    login,
     producer,
     scale,
     secrets,
@@ -117,6 +116,7 @@ app.add_typer(failed.commands, name="failed")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")
+app.add_typer(login.commands, name="login")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(worker.commands, name="worker")
 app.add_typer(tls_commands, name="tls")
@@ -564,50 +564,5 @@ def submit(
     script.run(send)
 
 
-@app.command()
-def flower(
-    cluster: ClusterName = DEFAULT_CLUSTER,
-    open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
-    show_passwords: Annotated[bool, typer.Option("--passwords", help="Also print the passwords.")] = False,
-    as_json: Json = False,
-) -> None:
-    """Show Flower's URL and, on request, its passwords.
-
-    Without a direct route, serve the pages on loopback through SSH until Ctrl-C, except with --json.
-
-    \b
-    Examples:
-      clusterkit flower
-      clusterkit flower --open --passwords
-    """
-    from clusterkit.ops.config import addresses, servers, urls
-    from clusterkit.ops.remote import page_proxy, reachability
-    from clusterkit.ops.state.credentials import secrets
-
-    loaded = load_deployed(cluster, containers=True, connects=False)
-    passwords = dict(secrets.of(loaded).flower) if show_passwords else {}
-    pages, listener = urls.flower_pages(loaded), None
-    if not as_json and reachability.needs_ssh(loaded, urls.monitors(loaded)):
-        listener = socket.create_server(("127.0.0.1", 0))
-        local = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-        pages = {user: page.replace(pages["viewer"], local) for user, page in pages.items()}
-    url = pages["admin"]
-    if as_json:
-        place = {"password_file": str(keystore.path_of(loaded)), "password_key": "passwords.flower"}
-        print_json({"pages": pages, **place, **({"passwords": passwords} if passwords else {})})
-    else:
-        for user, page in pages.items():
-            password = f"  password {passwords[user]}" if passwords else ""
-            print_line(f"{page}  user {user}{password}")
-        if not passwords:
-            print_line(f"passwords: {loaded.command('flower', '--passwords')}")
-    if open_browser and not webbrowser.open(url):
-        stderr.print("could not start a browser; open the URL manually")
-    if listener:
-        stderr.print("forwarding through SSH; press Ctrl-C to stop")
-        page_proxy.serve(
-            listener, urls.monitors(addresses.resolved(loaded)), loaded.state_dir / servers.CA_FILE
-        )
-
-
+app.command()(login.flower)
 app.command(hidden=True)(fixture.fixture)

@@ -38,6 +38,7 @@ _GROUPS_WITH_CLUSTER = (
     "queue",
     "task",
     "failed",
+    "login",
     "producer",
     "worker",
     "tls",

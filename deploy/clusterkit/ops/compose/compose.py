@@ -93,7 +93,7 @@ def up(
         _refuse_running_export(project)
         compose.check_no_broker_is_dropped()
         debian = compose.release(debian)
-        secrets = secret_store.of(cluster)
+        secrets = secret_store.without_removed(cluster)
         built = release.build(cluster, {compose_images.target(debian)}, progress.doing)
         progress.notify(*built.remarks)
         progress.start(_IMAGES)

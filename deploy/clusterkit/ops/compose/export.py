@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 _BUILD, _IMPORT, _FILES = "App release", "Import", "Files"
-#: The file with the user and password of Flower's administrator, and the folder with each producer's files.
+#: The file with Flower's logins, one `user:password` per line, and the folder with each producer's files.
 FLOWER_LOGIN: Final = f"{folder.SECRETS}/flower-login"
 PRODUCERS: Final = f"{folder.SECRETS}/producers"
 
@@ -73,7 +73,7 @@ def export(  # noqa: PLR0913 - options by name
     environment = app_environment.load(cluster)
     phases = [_BUILD, _IMPORT, _FILES]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: export", phases, console) as progress:
-        secrets = secret_store.of(cluster)
+        secrets = secret_store.without_removed(cluster)
         if not force:
             _check_same_cluster(cluster, target, secrets, debian)
         progress.start(_BUILD)
@@ -156,9 +156,10 @@ def _manifest(
 
 
 def _client_files(project: plan.Project, secrets: Secrets, manifest: Manifest) -> dict[str, bytes]:
-    """Return Flower's login, and the files with which other services of the project send tasks."""
+    """Return Flower's logins, and the files with which other services of the project send tasks."""
     cluster = project.cluster
-    files = {FLOWER_LOGIN: f"admin:{secrets.flower['admin']}\n".encode()}
+    lines = (f"{user}:{password}\n" for user, password in secrets.flower.items())
+    files = {FLOWER_LOGIN: "".join(lines).encode()}
     for name in ("client", *(producer.name for producer in cluster.producers)):
         producer = producers.find(cluster, name)
         file = cluster_files.cluster_file(

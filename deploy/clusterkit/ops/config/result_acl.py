@@ -111,10 +111,10 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "retry",
-        "Carries out and records the actions on the administrator's pages in Flower; cannot store a result",
+        "Carries out, records and lists the actions of administrators in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
         f" (~{store_keys.READERS}* +get +set) (~{store_keys.HISTORY}* +eval +exists +hset)"
-        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)"
+        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush +lrange)"
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"
         f" (~{schedule_keys.REQUESTS} +sadd +srem +expire)"

@@ -122,7 +122,7 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
         _flower(),
         Permissions(
             "retry",
-            "Used by the administrator's Flower to list and retry failed tasks and dead letters",
+            "Used by Flower to list and retry failed tasks and dead letters",
             write=_names(EXCHANGE, _EVENTS),
             read=_names(_KEPT),
             routing_keys={EXCHANGE: _names(_either(cluster.queues))},

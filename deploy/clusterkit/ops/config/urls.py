@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.config.roles import flower
 from clusterkit.ops.state.credentials import existing
 
 if TYPE_CHECKING:
@@ -13,17 +12,16 @@ if TYPE_CHECKING:
 
 def pages(cluster: Cluster) -> dict[str, str]:
     """Return the URLs of the web UIs, by name."""
-    urls = {"flower": flower_pages(cluster)["admin"], "rabbitmq": brokers(cluster)[0]}
+    urls = {"flower": flower(cluster), "rabbitmq": brokers(cluster)[0]}
     if cluster.prometheus:
-        urls["metrics"] = f"{flower_pages(cluster)['viewer']}prometheus/"
+        urls["metrics"] = f"{flower(cluster)}prometheus/"
     return urls
 
 
-def flower_pages(cluster: Cluster) -> dict[str, str]:
-    """Return Flower's URLs by user name: `admin`, and on systemd clusters also the read-only `viewer`."""
+def flower(cluster: Cluster) -> str:
+    """Return Flower's URL on the first monitor host."""
     place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
-    page = f"{scheme(cluster)}://{place.removesuffix(':443')}/"
-    return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.on_hosts else {"admin": page}
+    return f"{scheme(cluster)}://{place.removesuffix(':443')}/"
 
 
 def monitors(cluster: Cluster) -> list[tuple[str, int]]:

@@ -17,7 +17,6 @@ from redis.exceptions import RedisError
 
 from clusterkit.ops.config import monitoring, urls
 from clusterkit.ops.config.host_requirements import MIXED_STORES_GUIDE
-from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.findings import Finding, Severity
@@ -70,8 +69,7 @@ def check(
 def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
     """Return a remark for each monitor whose history is too small. Only `check` reports a silent monitor."""
     jobs = _Jobs(cluster)
-    (admin,) = (instance for instance in flower.instances(cluster) if not instance.read_only)
-    jobs.faults([(host, admin.name) for host in cluster.group("monitors")])
+    jobs.faults([(host, "flower") for host in cluster.group("monitors")])
     return jobs.history_remarks()
 
 
@@ -94,7 +92,6 @@ class _Jobs:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._secrets = cluster, secrets.of(cluster)
         self._file = ClusterFile.load(cluster.operator_file)
-        self._pages = {instance.name: instance.path for instance in flower.instances(cluster)}
         #: Monitor -> what its recorder says about the history's period.
         self._periods: dict[str, str] = {}
         self._checks: dict[str, Callable[[str, str], str]] = {
@@ -103,7 +100,7 @@ class _Jobs:
             "proxy": self._proxy,
             "prometheus": self._scraped,
             "alertmanager": self._scraped,
-            **dict.fromkeys(self._pages, self._flower),
+            "flower": self._flower,
         }
         if self._file.result_master:
             self._checks |= {"valkey": self._replica, "valkey-sentinel": self._sentinel}
@@ -187,7 +184,7 @@ class _Jobs:
         cluster = self._cluster
         return httpx.get(
             f"{urls.scheme(cluster)}://{self._address(host)}:{port or cluster.ports.flower}{path}",
-            auth=login or ("admin", self._secrets.flower["admin"]),
+            auth=login or self._secrets.flower_reader,
             verify=ssl.create_default_context(cafile=cluster.state_dir / CA_FILE)
             if cluster.has_ca
             else False,
@@ -199,10 +196,10 @@ class _Jobs:
         self._get(host, "/healthcheck")  # nginx itself answers, with 403
         return ""
 
-    def _flower(self, host: str, name: str) -> str:
-        self._get(host, f"{self._pages[name]}workers?json=1").raise_for_status()
-        reply = self._get(host, f"{self._pages[name]}recorder")
-        if reply.status_code == httpx.codes.NOT_FOUND:  # the read-only Flower has no recorder
+    def _flower(self, host: str, _: str) -> str:
+        self._get(host, "/workers?json=1").raise_for_status()
+        reply = self._get(host, "/recorder")
+        if reply.status_code == httpx.codes.NOT_FOUND:  # 1.0.0rc2 has it in a second Flower
             return ""
         recorder = reply.raise_for_status().json()
         self._periods[host] = recorder.get("remark", "")  # Flower of 1.0.0rc2 sends none

@@ -14,7 +14,6 @@ from urllib.parse import quote
 import httpx
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.remote import histories
 from clusterkit.ops.state.credentials import secrets
@@ -64,15 +63,14 @@ def _read(
     cluster: Cluster, path: str, **query: str | int
 ) -> tuple[list[tuple[str, dict[str, Any]]], list[str]]:
     """Return each answering monitor with the variables of its page, and a warning for each other monitor."""
-    (admin,) = (instance for instance in flower.instances(cluster) if not instance.read_only)
-    login = ("admin", secrets.of(cluster).flower["admin"])
+    login = secrets.of(cluster).flower_reader
 
     def ask(monitor: tuple[str, int]) -> tuple[str, dict[str, Any]]:
         host, port = monitor
         try:
             address = socket.gethostbyname(host) if cluster.on_hosts else host  # as in its certificate
             response = httpx.get(
-                f"{urls.scheme(cluster)}://{address}:{port}{admin.path}{path}",
+                f"{urls.scheme(cluster)}://{address}:{port}/{path}",
                 params=query | {"format": "json"},
                 auth=login,
                 verify=cluster.has_ca and ssl.create_default_context(cafile=cluster.state_dir / CA_FILE),

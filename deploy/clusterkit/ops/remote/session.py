@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
@@ -20,7 +20,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Access
     from clusterkit.ops.state.credentials.secrets import Role
-
-#: The number of actions on Flower's pages that stay in the result store once they are in the audit log.
-_ACTIONS_KEPT: Final = 1_000
 
 
 def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
@@ -138,9 +135,9 @@ def merge_page_actions(cluster: Cluster) -> str:
         with store(cluster) as client:
             stored: Any = client.lrange(AUDIT, 0, -1)
             _merge(cluster, stored)
-            if len(stored) > _ACTIONS_KEPT:
+            if len(stored) > AUDIT_KEPT:
                 shared.push_audit(cluster)  # other operators can no longer get them from the store
-                client.ltrim(AUDIT, -_ACTIONS_KEPT, -1)
+                client.ltrim(AUDIT, -AUDIT_KEPT, -1)
     except ClusterkitError as error:
         return "" if isinstance(error, NoClusterError) else str(error)
     return ""

@@ -16,6 +16,8 @@ SCAN_COUNT: Final = 10_000
 
 #: The sorted set of revoked task ids.
 REVOKED: Final = "clusterkit:revoked"
+#: The number of actions on Flower's pages that stay in the result store once they are in the audit log.
+AUDIT_KEPT: Final = 1_000
 #: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 #: The `contract.VERSION` of the last deployment.

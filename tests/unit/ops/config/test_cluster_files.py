@@ -13,7 +13,7 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.servers import ROLES_ON_HOSTS
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.ops.state.credentials.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
+from clusterkit.ops.state.credentials.secrets import RESULT_ROLES, ROLES, Secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 
@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[4]
 SECRETS = Secrets(
     broker={role: f"b-{role}" for role in ROLES},
     results={role: f"r-{role}" for role in RESULT_ROLES},
-    flower=dict.fromkeys(FLOWER_ROLES, "f"),
+    flower={"admin": "f"},
     erlang_cookie="c",
     metrics={},
 )

@@ -157,8 +157,7 @@ def test_proxied_services_listen_on_loopback(load: Load) -> None:
     ]
     assert found == [
         ("flower", "192.0.2.6"),
-        ("flower_viewer", "127.0.0.1"),
-        ("flower_admin", "127.0.0.1"),
+        ("flower_backend", "127.0.0.1"),
         ("metrics", "127.0.0.1"),
         ("flower", "127.0.0.1"),
     ]

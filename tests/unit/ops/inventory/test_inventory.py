@@ -68,8 +68,7 @@ def test_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None:
         results=24_379,
         sentinel=24_380,
         flower=24_555,
-        flower_viewer=24_556,
-        flower_admin=24_557,
+        flower_backend=24_556,
         metrics=24_558,
         prometheus=24_559,
         alertmanager=24_560,
@@ -385,7 +384,8 @@ MISTAKES = {
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, result_memory, unknown_task_timeout,"
             " defer_calls_by_name,"
-            " priority_order, force_acks_late, history_days, history_max_mib, history_arguments,"
+            " priority_order, force_acks_late, logins, single_sign_on,"
+            " history_days, history_max_mib, history_arguments,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " log_level, log_format,"
             " traces, client_networks, worker_networks, client_certificates, operator_networks,"

@@ -211,7 +211,7 @@ def test_ca_rotation_trusts_both_cas_while_it_reissues_certificates(cluster: Clu
     assert pki.stored(cluster).step == "settled"
     assert (first_run[0], last[0]) == ("preflight", "restart")
     # These services read the CA only at start-up.
-    assert last[1]["cluster_services"] == ["metrics", "flower", "flower-admin"]
+    assert last[1]["cluster_services"] == ["metrics", "flower"]
 
 
 @pytest.mark.parametrize("runs", [True, False])

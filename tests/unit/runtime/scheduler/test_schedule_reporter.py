@@ -66,7 +66,7 @@ def start(store: Store, own: str = "") -> Any:
 
 
 def request(store: Store, scheduler: Any, name: str) -> str:
-    """Ask for a run as the administrator's Flower does, and tick until there is an answer."""
+    """Ask for a run as Flower does, and tick until there is an answer."""
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(timetable.run, client(store, "retry"), name, WAIT_TIMEOUT)
         while not answer.done():

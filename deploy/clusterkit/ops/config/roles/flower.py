@@ -1,14 +1,15 @@
-"""Data of the role `flower`: the metrics exporter, an admin instance and, on hosts, a read-only instance."""
+"""Data of the role `flower`: Flower with its logins, and the metrics exporter."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files, sizes
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
 from clusterkit.ops.config.servers import CA_FILE, Servers
+from clusterkit.runtime.contract import logins
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
@@ -18,40 +19,14 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.secrets import Secrets
 
-#: URL prefix of the admin instance on the proxy.
-ADMIN_PREFIX: Final = "admin"
+#: The services of each `monitors` host.
+SERVICES: Final = ("metrics", "flower")
 _LOOPBACK: Final = "127.0.0.1"
 _CHECK_SYNTAX: Final = 'python3 -c "import ast, sys; ast.parse(open(sys.argv[1]).read())" %s'
 
 
-@dataclass(frozen=True)
-class Instance:
-    """One Flower process."""
-
-    name: str
-    port: int
-    url_prefix: str = ""
-    read_only: bool = False
-
-    @property
-    def path(self) -> str:
-        """The path of the instance's pages, with a slash at each end."""
-        return f"/{self.url_prefix}/" if self.url_prefix else "/"
-
-
-def instances(cluster: Cluster) -> list[Instance]:
-    """Return the Flower processes of each `monitors` host."""
-    if not cluster.on_hosts:
-        return [Instance("flower", cluster.ports.flower)]
-    return [
-        Instance("flower", cluster.ports.flower_viewer, read_only=True),
-        Instance("flower-admin", cluster.ports.flower_admin, ADMIN_PREFIX),
-    ]
-
-
-def services(cluster: Cluster) -> list[str]:
-    """Return the names of the Flower and metrics exporter services that run on each `monitors` host."""
-    return ["metrics", *(instance.name for instance in instances(cluster))]
+def _port(cluster: Cluster) -> int:
+    return cluster.ports.flower_backend if cluster.on_hosts else cluster.ports.flower
 
 
 def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str]) -> dict[str, dict[str, Any]]:
@@ -59,7 +34,7 @@ def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str])
     address = _LOOPBACK if cluster.on_hosts else cluster.bind_address
     # Flower's connection timeout is one second, so on hosts the proxy picks a broker that responds.
     broker = f"{address}:{cluster.ports.flower if cluster.on_hosts else cluster.ports.management}"
-    urls = [f"http://{address}:{instance.port}{instance.path}healthcheck" for instance in instances(cluster)]
+    urls = [f"http://{address}:{_port(cluster)}/healthcheck"]
     return {
         host: {
             "service_set": services_in(environments[host], cluster, secrets, address, broker),
@@ -124,34 +99,27 @@ def services_in(
         "reserve_mib": sizes.history_disk_reserve(cluster),
     }
     history: File = {"path": f"{directory}/history.json", "content": json.dumps(recorder, indent=4)}
-    files = [own, retry, file, launcher, history]
-    (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
-    page = {
-        "admin_page": f"http://{address}:{admin.port}{admin.path}",
-        "admin_login": f"admin:{secrets.flower['admin']}",
-        "directory": directory,
-        "broker_ca": api.ca_file,
-        "external": bool(cluster.external),
-    }
-    for instance in instances(cluster):
-        # The read-only instance accepts the admin too, because a browser sends the same credentials to both.
-        logins = [
-            f"{user}:{secrets.flower[user]}"
-            for user in (sorted(secrets.flower) if instance.read_only else ["admin"])
-        ]
-        content = render("flower", "flower.py.j2", instance=instance, logins=logins, **page, **shared)
-        file = {"path": f"{directory}/{instance.name}.py", "content": content, "validate": _CHECK_SYNTAX}
-        services.append(
-            service(
-                instance.name,
-                f"python -P {launcher['path']} flower --conf={file['path']}",
-                launcher,
-                retry,
-                history,
-                file,
-            )
-        )
-        files.append(file)
+    known = logins.Logins({**cluster.logins, logins.COMMANDS: "viewer"}, secrets.flower_passwords)
+    people: File = {"path": f"{directory}/{logins.FILE}", "content": json.dumps(asdict(known), indent=4)}
+    basic_auth = [
+        f"{user}:{password}"
+        for user, password in known.passwords.items()
+        if user == logins.COMMANDS or known.roles.get(user) == "administrator"
+    ]
+    content = render(
+        "flower",
+        "flower.py.j2",
+        port=_port(cluster),
+        basic_auth=basic_auth,
+        directory=directory,
+        broker_ca=api.ca_file,
+        external=bool(cluster.external),
+        **shared,
+    )
+    settings: File = {"path": f"{directory}/flower.py", "content": content, "validate": _CHECK_SYNTAX}
+    command = f"python -P {launcher['path']} flower --conf={settings['path']}"
+    services.append(service("flower", command, launcher, retry, history, people, settings))
+    files = [own, retry, file, launcher, history, people, settings]
     return service_set(
         cluster,
         "flower",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.roles.shapes import certificates, files_in, render, service_set
 from clusterkit.ops.config.servers import Servers
+from clusterkit.runtime.contract.logins import PROXY
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
@@ -34,7 +34,6 @@ def configuration(cluster: Cluster, host: str, vhost: str) -> str:
         temporary=_TEMPORARY,
         listen=_listen(cluster, host),
         ports=cluster.ports,
-        backends=flower.instances(cluster),
         prometheus=cluster.prometheus,
         brokers=[cluster.listen_address(name) for name in cluster.group("brokers")],
         vhost=vhost,
@@ -52,7 +51,9 @@ def _entry(cluster: Cluster, secrets: Secrets, pki: Pki, host: str) -> dict[str,
     command, pid = f"{_NGINX} -c {directory}/nginx.conf", f"pid {directory}/run/nginx.pid;"
     names = ("", "/run", "/tmp", "/tls", *(f"/tmp/{name}" for name in _TEMPORARY))  # noqa: S108 - not /tmp
     directories: list[Directory] = [{"path": directory + name} for name in names]
-    users = sorted(secrets.flower.items()) if cluster.prometheus else []
+    # Without the single sign-on proxy, because only Flower checks whom that names.
+    users = sorted(secrets.flower_passwords.items()) if cluster.prometheus else []
+    users = [(user, password) for user, password in users if user != PROXY]
     # A reload is enough for these files.
     files: list[File] = [
         *files_in(f"{directory}/tls", certificates(pki, host)),

@@ -12,7 +12,6 @@ import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import topology
-from clusterkit.ops.config.roles import flower
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.preflight.report import Check, Need, Report, Verdict
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -243,10 +242,7 @@ def _policy_fix(cluster: Cluster, vhost: str, kind: str, policy: Policy) -> str:
 
 
 def _budget(cluster: Cluster, existing: Iterable[str], limits: Mapping[str, int]) -> tuple[Need, ...]:
-    declared, flowers = (
-        topology.declared(cluster),
-        len(flower.instances(cluster)) * len(cluster.group("monitors")),
-    )
+    declared, flowers = topology.declared(cluster), len(cluster.group("monitors"))
     durable = {*(queue["name"] for queue in declared["queues"]), *cluster.app_queues}
     durable |= {name for name in existing if not _TEMPORARY.match(name)}
     # During a release, an old and a new node run side by side, each with a control queue.

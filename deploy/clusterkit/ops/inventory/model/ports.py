@@ -17,8 +17,7 @@ PORT_OFFSETS: Final[dict[str, int]] = {
     "results": 379,
     "sentinel": 380,
     "flower": 555,
-    "flower_viewer": 556,
-    "flower_admin": 557,
+    "flower_backend": 556,
     "metrics": 558,
     "prometheus": 559,
     "alertmanager": 560,
@@ -33,8 +32,7 @@ STANDARD_PORTS: Final[dict[str, int]] = {
     "results": 6_379,
     "sentinel": 26_379,
     "flower": 443,
-    "flower_viewer": 5_555,
-    "flower_admin": 5_556,
+    "flower_backend": 5_555,
     "metrics": 5_557,
     "prometheus": 9_090,
     "alertmanager": 9_093,
@@ -67,10 +65,8 @@ class Ports(Model):
     """Sentinel, which tracks the result store's master. Used only with several `results` hosts."""
     flower: Port
     """Flower's web UI. With systemd, nginx serves this port over TLS."""
-    flower_viewer: Port
-    """Read-only Flower, on loopback behind nginx. Used only with systemd."""
-    flower_admin: Port
-    """Flower for administrators, on loopback behind nginx. Used only with systemd."""
+    flower_backend: Port
+    """Flower itself, on loopback behind nginx. Used only with systemd."""
     metrics: Port
     """Prometheus exporter. With systemd, it listens on loopback behind nginx."""
     prometheus: Port

@@ -36,6 +36,7 @@ from clusterkit.ops.inventory.model.fields import (
     SetupFunction,
     StorageSize,
 )
+from clusterkit.ops.inventory.model.logins import LoginRoles
 from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_BASE, Ports, default_ports
 from clusterkit.ops.inventory.model.producers import Producer
 from clusterkit.ops.inventory.model.server_settings import RabbitmqPlugins, RabbitmqSettings, ValkeySettings
@@ -244,6 +245,14 @@ class Settings(Model):
     force_acks_late: bool = False
     """Override `acks_late=False` and `reject_on_worker_lost=False` on tasks, so that every task runs again
     after a crash. The tasks must be safe to run twice."""
+
+    logins: LoginRoles = Field(default={"admin": "administrator", "viewer": "viewer"}, min_length=1)
+    """[Who may use Flower](../howto/logins.md): each name or email address, with the role `viewer` or
+    `administrator`. Passwords are generated."""
+
+    single_sign_on: bool = False
+    """Let [a proxy with its own password](../howto/logins.md) name the person in the
+    header `X-Forwarded-Email`. The email addresses in `logins` then have no password."""
 
     history_days: int = Field(default=7, ge=1, le=366)
     """Days for which the [task history](../history.md) keeps a task after its last event."""

@@ -163,7 +163,7 @@ def _deploy(
 
 def _restart_ca_readers(cluster: Cluster, progress: Progress) -> None:
     """Restart the services that read the CA only at start-up. Nothing depends on them."""
-    services = flower.services(cluster)
+    services = list(flower.SERVICES)
     # If `prometheus: true` was just added, Alertmanager does not exist until the next `up`.
     if cluster.prometheus and any(service.name == _ALERTMANAGER for service in checks.services(cluster)):
         services = [*services, _ALERTMANAGER]

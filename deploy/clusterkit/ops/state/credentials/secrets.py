@@ -8,6 +8,7 @@ retired. The user of a connection therefore tells which export its client runs.
 from __future__ import annotations
 
 import hashlib
+import hmac
 import secrets
 import string
 from dataclasses import dataclass, field, replace
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from clusterkit.ops.inventory.model.existing import Existing
 from clusterkit.ops.state.credentials import existing, keystore
+from clusterkit.runtime.contract import logins
 from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
 
 if TYPE_CHECKING:
@@ -26,14 +28,11 @@ Role = Literal["operator", "worker", "producer", "revoker", "scheduler", "flower
 ResultRole = Literal[
     "operator", "worker", "producer", "revoker", "scheduler", "flower", "retry", "replication", "sentinel"
 ]
-FlowerRole = Literal["admin", "viewer"]
 
 #: The broker's users: one for each kind of process or person, each with its own permissions.
 ROLES: Final[tuple[Role, ...]] = get_args(Role)
 #: The result store's users; the last two are for replication and for Sentinel.
 RESULT_ROLES: Final[tuple[ResultRole, ...]] = get_args(ResultRole)
-#: Flower's users: `admin` can act on the cluster, `viewer` is read-only.
-FLOWER_ROLES: Final[tuple[FlowerRole, ...]] = get_args(FlowerRole)
 METRICS_USER: Final = "prometheus"
 
 #: Letters and digits only, because passwords appear unescaped in URLs, configuration files and Erlang terms.
@@ -100,6 +99,18 @@ class Secrets:
         return {**old, self.user(role): getattr(self, server)[role]}
 
     @property
+    def flower_passwords(self) -> dict[str, str]:
+        """``flower``, and the commands' login. Its password is derived, so an upgrade changes no vault."""
+        derived = hmac.new(self.broker["operator"].encode(), b"flower", "sha256").hexdigest()
+        return {**self.flower, logins.COMMANDS: derived}
+
+    @property
+    def flower_reader(self) -> tuple[str, str]:
+        """The user and password with which commands read Flower's pages."""
+        user = "admin" if "admin" in self.flower else logins.COMMANDS  # 1.0.0rc2 deployed only the first
+        return user, self.flower_passwords[user]
+
+    @property
     def unfinished(self) -> list[str]:
         """The accounts whose old passwords are still valid."""
         return sorted({role_of(user) for users in self.old.values() for user in users})
@@ -127,7 +138,7 @@ def of(cluster: Cluster) -> Secrets:
         PreflightError: the vault file is damaged, outdated or lost, or its password is missing or wrong.
         NoClusterError: the cluster has not been deployed with its `broker_url` or `result_url`.
     """
-    roles, given = _users(cluster.own_users), existing.of(cluster)
+    roles, given = _users(cluster.own_users, flower_logins(cluster)), existing.of(cluster)
     with keystore.Section(cluster, "passwords").opened() as file:
         names = _current(file.content)
         users = roles | {
@@ -158,6 +169,26 @@ def generate(producers: Collection[str] = ()) -> Secrets:
     return Secrets(**groups, erlang_cookie=_password(), scope=Scope(), old={}, existing=Existing())
 
 
+def flower_logins(cluster: Cluster) -> list[str]:
+    """Return the logins of Flower that have a password: people, and any single sign-on proxy."""
+    if not cluster.single_sign_on:
+        return list(cluster.logins)
+    return [*(name for name in cluster.logins if "@" not in name), logins.PROXY]
+
+
+def saved_flower_passwords(cluster: Cluster) -> dict[str, str]:
+    """Return the passwords of `flower_logins` that are in the vault. Unlike `of`, generate none."""
+    with keystore.Section(cluster, "passwords").opened() as file:
+        saved = file.content.get("flower") or {}
+    return {name: saved[name] for name in flower_logins(cluster) if name in saved}
+
+
+def renew_flower(cluster: Cluster, name: str) -> None:
+    """Give the login ``name`` a new password."""
+    with keystore.Section(cluster, "passwords").opened() as file:
+        file.save({**file.content, "flower": {**file.content["flower"], name: _password()}})
+
+
 def renew(cluster: Cluster, roles: Collection[str], *, revoke: bool = False) -> None:
     """Give the accounts ``roles`` new users and passwords. Keep the old ones, unless ``revoke`` is true."""
     names = of(cluster).names
@@ -172,12 +203,22 @@ def retire(cluster: Cluster, roles: Collection[str]) -> None:
 
 
 def forget(cluster: Cluster) -> None:
-    """Delete the passwords of producers and external nodes that were removed from the inventory.
+    """Delete the passwords of producers, external nodes and people that were removed from the inventory.
 
     If one of them is added again, its old password therefore does not work.
     """
     current = cluster.own_users
     _update(cluster, lambda user: role_of(user) in current or not user.startswith((PRODUCER, NODE, SCALER)))
+    kept = saved_flower_passwords(cluster)
+    with keystore.Section(cluster, "passwords").opened() as file:
+        file.save({**file.content, "flower": kept})
+
+
+def without_removed(cluster: Cluster) -> Secrets:
+    """Return `of`, and `forget` the other passwords."""
+    current = of(cluster)
+    forget(cluster)
+    return current
 
 
 def _update(cluster: Cluster, is_kept: Callable[[str], bool], new: Collection[str] = ()) -> None:
@@ -203,11 +244,11 @@ def _current(content: Mapping[str, Any]) -> dict[str, str]:
     return {role_of(user): user for user in sorted(users, key=_number) if _number(user) > 1}
 
 
-def _users(producers: Collection[str]) -> dict[str, tuple[str, ...]]:
+def _users(producers: Collection[str], flower: Collection[str] = ()) -> dict[str, tuple[str, ...]]:
     return {
         "broker": (*ROLES, *producers),
         "results": (*RESULT_ROLES, *producers),
-        "flower": FLOWER_ROLES,
+        "flower": tuple(flower),
         "metrics": (METRICS_USER,),
     }
 

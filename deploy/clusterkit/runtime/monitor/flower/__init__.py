@@ -6,6 +6,7 @@ the proxy's content security policy. Tornado's templates escape every value.
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import sys
@@ -16,7 +17,9 @@ import flower.urls
 from tornado import template, web
 
 from clusterkit.runtime.compat import registry
-from clusterkit.runtime.monitor.flower import api, recording
+from clusterkit.runtime.contract import logins
+from clusterkit.runtime.monitor.flower import access, api, recording
+from clusterkit.runtime.monitor.flower.audit import AuditPage
 from clusterkit.runtime.monitor.flower.failures import FailuresPage
 from clusterkit.runtime.monitor.flower.home import HomePage
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
@@ -42,6 +45,7 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     TasksPage,
     TaskPage,
     StackPage,
+    AuditPage,
 )
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
@@ -49,7 +53,11 @@ _SWITCH_INTERVAL: Final = 0.0003
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 _TABS: Final = "".join(
-    _LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab
+    f"{{% if {not page.is_restricted} or current_user and current_user.may_act %}}"
+    + _LINK.replace("NAME", page.name).replace("TAB", page.tab)
+    + "{% end %}"
+    for page in _PAGES
+    if page.tab
 )
 #: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
 _EDITS: Final = (
@@ -68,14 +76,12 @@ _EDITS: Final = (
 )
 
 
-def install(
-    *, retry_file: str = "", broker_api: str = "", broker_ca: str = "", admin: tuple[str, str] = ("", "")
-) -> None:
-    """Add the pages to Flower. Call this before Flower starts.
+def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
+    """Add the pages and the logins to Flower. Call this before Flower starts.
 
-    The administrator's Flower passes ``retry_file``, the path of its credentials for actions, and the URL
-    ``broker_api``, whose CA certificate is the file ``broker_ca``.
-    The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
+    ``retry_file`` is the path of the credentials for actions. The file ``broker_ca`` has the CA certificate
+    of the URL ``broker_api``. Other files are found beside ``retry_file``, and are not arguments, because a
+    rollback gives the same call to the Flower of an older release.
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
@@ -87,20 +93,24 @@ def install(
         if not matches:
             logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
-    site = Site(retry_file, broker_api, broker_ca) if retry_file else None
-    if site:
-        # Not an argument, because a rollback gives the same call to the Flower of an older release.
-        site.recorder = recording.start(Path(retry_file).with_name("history.json"))
-        site.recorder.empty_queues = site.empty_queues
-        flower.urls.handlers.insert(
-            0, web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder})
-        )
-    options = {"site": site, "admin": admin}
+    site, folder = Site(retry_file, broker_api, broker_ca), Path(retry_file).parent
+    site.recorder = recording.start(folder / "history.json")
+    site.recorder.empty_queues = site.empty_queues
+    known = logins.Logins(**json.loads((folder / logins.FILE).read_bytes()))
+    flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
+
+
+def routes(site: Site) -> list[web.URLSpec]:
+    """Return the kit's routes, followed by those of Flower that they do not replace."""
     replaced = {page.name for page in _PAGES}
-    flower.urls.handlers[:] = [
-        web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
+    listed = [
+        web.url("/kit/(.*)", web.StaticFileHandler, {"path": Path(__file__).parent / "static"}, name="kit"),
+        web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder}),
         *api.ROUTES,
         web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
-        *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
+        *(web.url(page.path, page, {"site": site}, name=page.name) for page in _PAGES),
         *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),
     ]
+    specs = (web.url(*route) if isinstance(route, tuple) else route for route in listed)
+    # Flower's OAuth is not used, and its login handler would replace itself with one that has no gate.
+    return [route for route in specs if route.handler_class.__module__ != "flower.views.auth"]

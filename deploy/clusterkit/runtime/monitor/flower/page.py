@@ -1,34 +1,22 @@
-"""The base of the kit's pages: layout, the viewer's relay, and confirmed, audited actions.
-
-RabbitMQ's permission to read a queue also allows purging it. The read-only Flower therefore connects to
-nothing for these pages, and gets their contents from the administrator's Flower.
-"""
+"""The base of the kit's pages: layout, and confirmed, audited actions."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import json
 import logging
-import os
 import shlex
-import socket
 import time
-import urllib.request
 import uuid
 from dataclasses import dataclass
-from datetime import datetime
 from http import HTTPStatus
-from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, ClassVar, Final
-from urllib.parse import urlsplit
 
 from flower.views import BaseHandler
 from redis.exceptions import RedisError
 from tornado import web
 
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
-from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.contract.store_keys import AUDIT_PREFIX
+from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
@@ -36,7 +24,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Seconds to wait for an action, or for the administrator's Flower. The proxy waits 60 s for the page.
+#: Seconds to wait for an action. The proxy waits 60 s for the page.
 _TIMEOUT: Final = 50.0
 #: The cookie that carries an action's outcome across the redirect. A cookie holds 4 KB.
 _OUTCOME, _MAX_OUTCOME = "outcome", 600
@@ -76,6 +64,8 @@ class Page(BaseHandler):
     name: ClassVar[str]
     path: ClassVar[str]
     tab: ClassVar[str] = ""
+    is_restricted: ClassVar[bool] = False
+    """Whether only administrators may open the page. A viewer can never post a form: see `access`."""
     is_live: ClassVar[bool] = False
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
     action_timeout: ClassVar[float] = _TIMEOUT
@@ -89,8 +79,8 @@ class Page(BaseHandler):
 
         The variable `redirect` sends the browser to this page with another ``path``.
 
-        This and the next two methods run only in the administrator's Flower, and must not block its event
-        loop. The page shows a `ClusterkitError` or a `RedisError` that they raise.
+        This and the next two methods must not block the event loop. The page shows a `ClusterkitError` or
+        a `RedisError` that they raise.
         """
         raise NotImplementedError
 
@@ -110,11 +100,9 @@ class Page(BaseHandler):
         """Return what `act` has changed, if only `act` can know. The audit log adds it to the command."""
         return []
 
-    def initialize(self, site: Site | None, admin: tuple[str, str]) -> None:
-        """Store the connections, or else the URL and login of the administrator's Flower."""
-        self._admin, self.may_act = admin, site is not None
-        if site:
-            self.site = site
+    def initialize(self, site: Site) -> None:
+        """Store the connections."""
+        self.site = site
         self.set_header("Cache-Control", "no-store")
 
     def check_xsrf_cookie(self) -> None:
@@ -125,15 +113,18 @@ class Page(BaseHandler):
     @property
     def who(self) -> str:
         """The authenticated login, as the audit log names it."""
-        login = base64.b64decode(self.request.headers["Authorization"].split()[1]).decode().partition(":")[0]
-        return f"{login} via Flower on {socket.gethostname()}"
+        return str(self.current_user.who)
+
+    @property
+    def may_act(self) -> bool:
+        """Whether the login is an administrator's."""
+        return bool(self.current_user and self.current_user.may_act)
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the variables that every template has."""
         return {
             **super().get_template_namespace(),
             "may_act": self.may_act,
-            "admin_url": urlsplit(self._admin[0]).path + self._address(),
             "asset": lambda name: f"{self.reverse_url('kit', name)}?v={_STARTED}",
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "text": readable,
@@ -161,9 +152,6 @@ class Page(BaseHandler):
     @web.authenticated
     async def post(self, *path: str) -> None:
         """Ask for confirmation of an action, or carry out a confirmed one, once even after a double click."""
-        if not self.may_act:
-            logger.warning("refused an action of %s on the page %s", self.who, self.name)
-            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can change anything")
         try:
             action, token = await self.action(*path), self.get_body_argument("token", uuid.uuid4().hex)
             if not self.get_body_argument("confirmed", ""):
@@ -190,29 +178,23 @@ class Page(BaseHandler):
         self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
 
     async def _audited(self, action: Action, *path: str) -> str:
-        """Call `act`, and record it as an `AuditEntry` in the result store and in Flower's log."""
-        started = datetime.now().astimezone()
+        """Call `act`, and record it in the audit log."""
+        if not self.may_act:  # a GET request can lead here too
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only an administrator can change anything")
+        started, code, problem = time.time(), 1, ""
         logger.warning("%s starts %s", self.who, readable(AUDIT_PREFIX + shlex.join(action.command)))
-        result: dict[str, Any] = {"outcome": "failed", "code": 1}
         try:
             outcome = await self.act(*path)
-            result = {"outcome": "ok", "code": 0}
+            code = 0
         except UnconfirmedError as error:
-            outcome = str(error)
-            result |= {"code": _UNHEALTHY, "error": readable(outcome)}
+            outcome = problem = str(error)
+            code = _UNHEALTHY
         except ClusterkitError as error:
-            result |= {"code": error.exit_code, "error": readable(str(error).partition("\n")[0])}
+            code, problem = error.exit_code, str(error).partition("\n")[0]
             raise
         finally:
-            command = readable(AUDIT_PREFIX + shlex.join([*action.command, *self.affected()]))
-            entry = {"since": started.isoformat(timespec="seconds"), "who": self.who, "command": command}
-            result |= {"seconds": round(time.time() - started.timestamp(), 1), "id": uuid.uuid4().hex}
-            line, note = json.dumps(entry | result | {"pid": os.getpid()}), ""
-            logger.warning("audit: %s", line)
-            try:
-                await asyncio.to_thread(self.site.admin_store.rpush, AUDIT, line)
-            except RedisError as error:
-                note = f" Only Flower's log records this action, because the result store failed: {error}"
+            command = [*action.command, *self.affected()]
+            note = await asyncio.to_thread(self.site.audit, self.who, command, started, code, problem)
         return outcome + note
 
     def _show(self, values: dict[str, Any], error: str) -> None:
@@ -225,30 +207,10 @@ class Page(BaseHandler):
     async def _values(self, *path: str) -> dict[str, Any]:
         values: dict[str, Any] = {}
         try:
-            if not self.may_act:
-                return await asyncio.to_thread(self._relay)
             values["problems"] = await asyncio.to_thread(self.site.cached, self.site.problems)
             return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:
             return values | {"unavailable": explained(error)}
-
-    def _address(self) -> str:
-        """Return the request's path and query, relative to Flower's root."""
-        return str(self.request.uri).removeprefix(self.reverse_url("main"))
-
-    def _relay(self) -> dict[str, Any]:
-        url, login = self._admin
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        opener.addheaders = [("Authorization", f"Basic {base64.b64encode(login.encode()).decode()}")]
-        path, _, query = self._address().partition("?")
-        try:
-            with opener.open(f"{url}{path}?{query}&format=json", timeout=_TIMEOUT) as response:
-                return dict(json.load(response))
-        except (OSError, HTTPException, ValueError) as error:
-            raise ClusterUnreachableError(
-                f"the service flower-admin, which provides this page's contents, is not responding: {error}",
-                next_step="check clusterkit cluster status",
-            ) from error
 
 
 def explained(error: ClusterkitError | RedisError) -> str:

@@ -1,4 +1,4 @@
-"""Runs the history's recorder as a thread of the administrator's Flower, and reports its health."""
+"""Runs the history's recorder as a thread of Flower, and reports its health."""
 
 from __future__ import annotations
 

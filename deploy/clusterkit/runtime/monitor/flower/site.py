@@ -1,11 +1,16 @@
-"""What the pages of the administrator's Flower share: connections, and a cached view of the cluster."""
+"""What the pages share: connections, the audit log, and a cached view of the cluster."""
 
 from __future__ import annotations
 
 import contextlib
+import json
+import logging
 import os
+import shlex
 import threading
 import time
+import uuid
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
@@ -13,13 +18,14 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.contract import counters, hangs
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.store_keys import WRITE_TEST
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, WRITE_TEST
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
 from clusterkit.runtime.monitor.metrics import Metrics
 from clusterkit.runtime.monitor.queues import health, overview
+from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.quorum_members import members_down
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
@@ -29,6 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from clusterkit.runtime.monitor.history.recorder import Recorder
+
+logger = logging.getLogger(__name__)
 
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
@@ -68,6 +76,29 @@ class Site:
         """Discard the cached result of ``read``, which an action has changed."""
         with self._lock:
             self._answers.pop(read, None)
+
+    def audit(self, who: str, command: list[str], started: float, code: int, error: str) -> str:
+        """Record an action that has ended as an `AuditEntry`, in Flower's log and in the result store.
+
+        ``started`` is a Unix time, and ``code`` an exit code. Return a sentence if the store failed, or "".
+        """
+        entry = {
+            "since": datetime.fromtimestamp(started).astimezone().isoformat(timespec="seconds"),
+            "who": who,
+            "command": readable(AUDIT_PREFIX + shlex.join(command)),
+            "outcome": "failed" if code else "ok",
+            "code": code,
+            "error": readable(error),
+            "seconds": round(time.time() - started, 1),
+            "id": uuid.uuid4().hex,
+            "pid": os.getpid(),
+        }
+        logger.warning("audit: %s", line := json.dumps(entry))
+        try:
+            self.admin_store.rpush(AUDIT, line)
+        except RedisError as failure:
+            return f" Only Flower's log records this action, because the result store failed: {failure}"
+        return ""
 
     def problems(self) -> list[str]:
         """Return the problems that show in the broker and the result store. No worker is asked."""

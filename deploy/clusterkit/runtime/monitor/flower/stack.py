@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from http import HTTPStatus
 from typing import Any
-
-from tornado import web
 
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.monitor.flower.page import Action, Page
@@ -18,13 +15,8 @@ class StackPage(Page):
     """Shows `running.stack`. With the query `sample`, it first samples the task for ``seconds``."""
 
     name, path, seconds = "stack", "/stack/(.+)", 10
+    is_restricted = True  # a viewer may not give workers any work
     stack_text = staticmethod(stack_text)
-
-    def prepare(self) -> None:
-        """Refuse the request in the read-only Flower: a viewer may not give workers any work."""
-        if not self.may_act:
-            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can read a stack")
-        super().prepare()
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the task with its stack, and its samples as a file for speedscope."""

@@ -54,6 +54,10 @@ class WorkerPage(Page, WorkerView):
         self.problems = (await self._values(*path)).get("problems")
         await WorkerView.get(self, *path)
 
+    def render(self, *arguments: Any, **values: Any) -> None:
+        """Hide Flower's controls from a viewer."""
+        super().render(*arguments, **values | {"read_only": not self.may_act})
+
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return no variables, because Flower inspects the worker."""
         return {}

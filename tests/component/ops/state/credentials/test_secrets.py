@@ -18,7 +18,6 @@ import yaml
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials.secrets import (
-    FLOWER_ROLES,
     RESULT_ROLES,
     ROLES,
     Secrets,
@@ -87,7 +86,7 @@ def test_every_user_gets_a_password_of_its_own(cluster: Cluster) -> None:
     secrets = of(cluster)
     assert tuple(secrets.broker) == ROLES
     assert tuple(secrets.results) == RESULT_ROLES
-    assert tuple(secrets.flower) == FLOWER_ROLES == ("admin", "viewer")
+    assert tuple(secrets.flower) == ("admin", "viewer")
     everything = passwords(secrets)
     assert len(set(everything)) == len(everything) == 21
     assert all(re.fullmatch(r"[A-Za-z0-9]{32}", password) for password in everything)

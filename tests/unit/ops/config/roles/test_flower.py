@@ -1,13 +1,18 @@
-"""Flower's instances, and their configuration files, executed as Flower does."""
+"""Flower's logins, and its configuration file, executed as Flower does."""
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from clusterkit.ops.config import urls
+import pytest
+
 from clusterkit.ops.config.roles import flower
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.contract.logins import Logins
+from clusterkit.runtime.errors import ClusterkitError
 from tests.unit.ops.config.roles.example import SECRETS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
@@ -17,48 +22,66 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-def options(cluster: Cluster, secrets: Secrets = SECRETS) -> list[dict[str, Any]]:
-    """Return the settings of each instance. `page` has the arguments of the kit's pages."""
-    (entry,) = flower.entries(cluster, secrets, dict.fromkeys(cluster.hosts, "environments/e1")).values()
-    instances = []
-    for file in entry["service_set"]["files"]:
-        if file["path"].endswith(".py"):
-            found: dict[str, Any] = {}
-            with mock.patch("clusterkit.runtime.services.flower.install") as install:
-                exec(compile(file["content"], "flower.py", "exec"), {}, found)  # noqa: S102 - as Flower does
-            instances.append(found | {"page": install.call_args.kwargs})
-    return instances
+def files(cluster: Cluster, passwords: Secrets) -> dict[str, str]:
+    (entry,) = flower.entries(cluster, passwords, dict.fromkeys(cluster.hosts, "environments/e1")).values()
+    return {file["path"].rpartition("/")[2]: file["content"] for file in entry["service_set"]["files"]}
 
 
-def test_viewer_can_access_only_the_read_only_instance(inventory: Inventory) -> None:
-    cluster = inventory.load()
-    viewer, admin = options(cluster)
-    assert (viewer["read_only"], viewer["basic_auth"]) == (True, ["admin:acts", "viewer:views"])
-    assert (admin["read_only"], admin["basic_auth"]) == (False, ["admin:acts"])
-    assert viewer["address"] == admin["address"] == "127.0.0.1", "others come through the proxy"
-    assert ("url_prefix" in viewer, admin["url_prefix"]) == (False, "admin")
-    assert urls.flower_pages(cluster) == {"viewer": "https://h1/", "admin": "https://h1/admin/"}
+def options(cluster: Cluster, passwords: Secrets = SECRETS) -> dict[str, Any]:
+    """Return Flower's settings. `page` has the arguments of the kit's pages."""
+    settings: dict[str, Any] = {}
+    with mock.patch("clusterkit.runtime.services.flower.install") as install:
+        exec(files(cluster, passwords)["flower.py"], {}, settings)  # noqa: S102 - as Flower does
+    return settings | {"page": install.call_args.kwargs}
 
 
-def test_private_cluster_has_only_an_admin_instance(inventory: Inventory) -> None:
-    inventory.hosts(ONE_HOST)
-    inventory.settings(**PRIVATE)
-    cluster = inventory.load()
-    (admin,) = options(cluster)
-    assert (admin["read_only"], admin["basic_auth"]) == (False, ["admin:acts"])
-    assert urls.flower_pages(cluster).keys() == {"admin"}
-
-
-def test_only_the_administrators_instance_gets_the_credentials_for_the_queues(inventory: Inventory) -> None:
-    viewer, admin = options(inventory.load())
-    assert viewer["page"] == {"admin": (f"http://127.0.0.1:{admin['port']}/admin/", "admin:acts")}
-    assert admin["page"] == {
+def test_a_rollback_to_rc2_gets_its_arguments_and_makes_no_viewer_an_administrator(
+    inventory: Inventory,
+) -> None:
+    settings = options(inventory.load())
+    assert [login.partition(":")[0] for login in settings["basic_auth"]] == ["admin", "clusterkit"]
+    assert settings["page"] == {
         "retry_file": "/opt/clusterkit/flower/retry.json",
-        "broker_api": admin["broker_api"],
+        "broker_api": settings["broker_api"],
         "broker_ca": "",
     }
+    assert (settings["address"], settings["port"]) == ("127.0.0.1", 5555), "others come through the proxy"
 
 
 def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:
-    viewer, _ = options(inventory.load(), replace(SECRETS, flower={"viewer": 'a,b"c', "admin": "d:e\\f<"}))
-    assert viewer["basic_auth"] == ["admin:d:e\\f<", 'viewer:a,b"c']
+    cluster, passwords = inventory.load(), replace(SECRETS, flower={"viewer": 'a,b"ç', "admin": "d:e\\f<"})
+    assert options(cluster, passwords)["basic_auth"][0] == "admin:d:e\\f<"
+    logins = Logins(**json.loads(files(cluster, passwords)["logins.json"]))
+    assert logins.identify("viewer", 'a,b"ç', "") == "viewer"
+
+
+def test_a_header_counts_for_nothing_without_single_sign_on(inventory: Inventory) -> None:
+    logins = Logins(**json.loads(files(inventory.load(), SECRETS)["logins.json"]))
+    assert logins.identify("single-sign-on", "", "admin") is None
+    assert logins.identify("viewer", "views", "admin") == "viewer"
+
+
+def test_a_person_who_is_removed_and_added_again_gets_a_new_password(inventory: Inventory) -> None:
+    def deploy(*names: str) -> dict[str, str]:
+        inventory.settings(**PRIVATE, logins=f"logins: {dict.fromkeys(names, 'viewer')}")
+        return dict(secrets.without_removed(inventory.load()).flower)
+
+    inventory.hosts(ONE_HOST)
+    first = deploy("ann", "bob")
+    assert deploy("ann") == {"ann": first["ann"]}
+    assert deploy("ann", "bob")["bob"] != first["bob"]
+
+
+@pytest.mark.parametrize(
+    ("logins", "message"),
+    [
+        ({"Ann": "viewer"}, "in lower case"),
+        ({"a:b": "viewer"}, "invalid login"),
+        ({"single-sign-on": "viewer"}, "is reserved"),
+        ({"ann": "admin"}, "administrator"),
+    ],
+)
+def test_refuses_an_invalid_login(inventory: Inventory, logins: dict[str, str], message: str) -> None:
+    inventory.settings(logins=f"logins: {logins}")
+    with pytest.raises(ClusterkitError, match=f"(?s)all.yml:.*{message}"):
+        inventory.load()

@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
-import pytest
-
 from clusterkit.ops.config.roles import proxy
 from clusterkit.runtime.monitor.quorum_members import members_down
 from tests.unit.ops.config.roles.example import CLUSTER
 
-PORTS = CLUSTER.ports.model_copy(update={"flower_viewer": 5555, "flower_admin": 5556, "metrics": 5557})
+PORTS = CLUSTER.ports.model_copy(update={"flower_backend": 5555, "metrics": 5557})
 
 
 def render(address: str = "192.0.2.7", **settings: Any) -> str:
@@ -36,9 +34,8 @@ def block(text: str, head: str) -> str:
     return found[1]
 
 
-@pytest.mark.parametrize("page", ["/healthcheck", "/admin/healthcheck", "/admin/metrics"])
-def test_blocks_flower_pages_that_need_no_login(page: str) -> None:
-    assert block(render(), f"location = {page}").strip() == "return 403;"
+def test_blocks_the_flower_page_that_needs_no_login() -> None:
+    assert block(render(), "location = /healthcheck").strip() == "return 403;"
 
 
 def test_metrics_path_serves_the_exporter_instead_of_flower() -> None:
@@ -52,23 +49,15 @@ def test_prometheus_requires_login_and_its_lifecycle_api_is_blocked() -> None:
     assert "/prometheus/ {" not in render()
 
 
-def test_viewer_api_allows_only_get() -> None:
-    text = render()
-    assert "limit_except GET" in block(text, "location /api/")
-    assert "location /admin/api/" not in text
-
-
-def test_routes_each_flower_instance_by_path() -> None:
-    text = render()
-    assert "proxy_pass http://127.0.0.1:5555;" in block(text, "location /")
-    assert "proxy_pass http://127.0.0.1:5556;" in block(text, "location /admin/")
+def test_forwards_other_paths_to_flower() -> None:
+    assert "proxy_pass http://127.0.0.1:5555;" in block(render(), "location /")
 
 
 def test_no_location_loses_the_security_headers() -> None:
     # nginx drops the server's headers in any location that has its own add_header.
     text = render()
     locations = re.findall(r"location [^{]*\{.*?\n        \}", text, re.DOTALL)
-    assert len(locations) > 8
+    assert len(locations) > 6
     assert not [location for location in locations if "add_header" in location]
 
 

@@ -30,4 +30,4 @@ def test_every_service_reads_only_files_of_its_own_set(tmp_path: Path) -> None:
             seen.add(service["name"])
             assert service.get("reads") or service["name"] == "epmd", service["name"]
             assert set(service.get("reads", ())) <= {file["path"] for file in found["files"]}
-    assert seen >= {"rabbitmq-heal", "valkey-sentinel", "proxy", "alertmanager", "flower-admin"}
+    assert seen >= {"rabbitmq-heal", "valkey-sentinel", "proxy", "alertmanager", "flower"}

@@ -19,6 +19,7 @@ from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.flower.access import Person
 from clusterkit.runtime.monitor.flower.failures import FailuresPage
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
@@ -41,7 +42,7 @@ def store(live: LiveCluster) -> Iterator[Any]:
 
 @pytest.fixture
 def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OpenPage:
-    """A function that returns a page of the administrator's Flower, for a request with some arguments."""
+    """A function that returns a page, for an administrator's request with some arguments."""
     for role in ("flower", "retry"):
         (tmp_path / role).write_text(json.dumps(live.file(role).to_json()))
     monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
@@ -50,7 +51,7 @@ def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         page: Any = object.__new__(kind)
         page.site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
         page.application = SimpleNamespace(capp=session.operator_app(live.model))
-        page.request = SimpleNamespace(headers={"Authorization": "Basic YWRtaW46"})
+        page.current_user = Person("ann", may_act=True)
         page.get_body_argument = page.get_query_argument = arguments.get
         page.get_argument = lambda name, default, **_: arguments.get(name, default)
         return page

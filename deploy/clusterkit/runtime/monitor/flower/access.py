@@ -1,0 +1,90 @@
+"""Checks the login and its role on every route: Flower's own, and those of the kit (docs/decisions/0058)."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import socket
+import time
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+from tornado import web
+
+from clusterkit.runtime.contract.logins import PROXY_HEADER
+from clusterkit.runtime.monitor.flower.page import Page
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.logins import Logins
+    from clusterkit.runtime.monitor.flower.site import Site
+
+logger = logging.getLogger(__name__)
+
+_READS: Final = ("GET", "HEAD")
+#: Flower serves these without a login. On hosts, nginx does not forward them.
+_PUBLIC: Final = ("/healthcheck", "/metrics")
+
+
+@dataclass(frozen=True)
+class Person:
+    """A handler's `current_user`. ``who`` is the name in the audit log."""
+
+    who: str
+    may_act: bool
+
+
+class _Gate(web.RequestHandler):
+    """Precedes a handler's own class, so that no handler can omit the check."""
+
+    gate_logins: Logins
+    gate_site: Site
+    _is_audited = False
+
+    def prepare(self) -> Any:
+        request = self.request
+        self.current_user = None  # or an error page would make Flower check the login again
+        if request.path in _PUBLIC and request.method in _READS:
+            return super().prepare()
+        self.current_user = person = self._person()
+        is_read = request.method in _READS
+        if not person.may_act and (not is_read or getattr(self, "is_restricted", False)):
+            logger.warning("refused %s %s of %s", request.method, request.path, person.who)
+            reason = "open this page" if is_read else "change anything"
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only an administrator can %s", reason)
+        self._is_audited = not is_read and not isinstance(self, Page)  # a page describes its own actions
+        return super().prepare()
+
+    def _person(self) -> Person:
+        headers = self.request.headers
+        scheme, _, encoded = headers.get("Authorization", "").partition(" ")
+        try:
+            user, _, password = base64.b64decode(encoded if scheme == "Basic" else "").decode().partition(":")
+        except ValueError:
+            user = password = ""
+        name = self.gate_logins.identify(user, password, headers.get(PROXY_HEADER, ""))
+        if name is None:
+            self.set_status(HTTPStatus.UNAUTHORIZED)
+            self.set_header("WWW-Authenticate", 'Basic realm="flower"')
+            raise web.Finish("Access denied")
+        if name not in self.gate_logins.roles:
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "The inventory's `logins` do not list %r", name)
+        may_act = self.gate_logins.roles[name] == "administrator"
+        return Person(f"{name} via Flower on {socket.gethostname()}", may_act)
+
+    def on_finish(self) -> None:
+        super().on_finish()
+        if self._is_audited:
+            request, status = self.request, self.get_status()
+            error = f"HTTP {status}" if status >= HTTPStatus.BAD_REQUEST else ""
+            command, started = [str(request.method), str(request.uri)], time.time() - request.request_time()
+            entry = self.current_user.who, command, started, int(bool(error)), error
+            asyncio.get_running_loop().run_in_executor(None, self.gate_site.audit, *entry)
+
+
+def guarded(route: web.URLSpec, logins: Logins, site: Site) -> web.URLSpec:
+    """Return ``route`` with a handler that requires a login, and lets a viewer only read."""
+    own = route.handler_class
+    handler = type(own.__name__, (_Gate, own), {"gate_logins": logins, "gate_site": site})
+    return web.url(route.regex, handler, route.kwargs, route.name)
