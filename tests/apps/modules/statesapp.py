@@ -24,7 +24,7 @@ def is_first_run(task: Any) -> bool:
     return is_first
 
 
-def go(task: Any, way: str = "", **_: Any) -> None:  # noqa: C901 - one branch for each way
+def go(task: Any, way: str = "", **_: Any) -> None:  # noqa: C901, PLR0912 - one branch for each way
     match way:
         case "sleep":
             time.sleep(0.1)
@@ -43,6 +43,9 @@ def go(task: Any, way: str = "", **_: Any) -> None:  # noqa: C901 - one branch f
             os._exit(1)
         case "ignore":
             raise Ignore
+        case "store failure":
+            task.update_state(state="FAILURE", meta=ValueError(way))
+            raise Ignore
         case "replace":
             task.replace(task.si())
         case "replace later":
@@ -56,6 +59,7 @@ async def awaits() -> None:
 
 
 app.task(go, name="go", bind=True)
+app.task(go, name="early", bind=True, acks_late=False)
 app.task(go, name="rare", bind=True, rate_limit="1/h", clusterkit_rate_limit_key="{key}")
 app.task(go, name="lost", bind=True, retry_on_worker_lost=True, default_retry_delay=0)
 if os.environ.get("POOL") != "gevent":

@@ -32,6 +32,8 @@ from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.queries import History
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime.worker.settle import failed_tasks
 from tests.support.clusters import everypool
@@ -92,10 +94,11 @@ def test_every_pool_records_attempts_and_a_running_task(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
     file = ClusterFile.load(cluster.model.operator_file)
+    history = History(cluster.home / "flower" / "state" / schema.FILE)
 
     def recorded(result: AsyncResult, *states: str) -> Any:
         def read() -> Any:
-            found = task_info.describe(store, file, result.id)["attempts"]
+            found = task_info.describe(store, file, result.id, history)["attempts"]
             return tuple(letter["state"] for letter in found if letter["release"]) == states and found
 
         return eventually(read, what=f"the attempts are {states}", cluster=cluster)

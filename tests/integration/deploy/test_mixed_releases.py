@@ -22,7 +22,6 @@ from clusterkit.runtime.contract.headers import DEFERRED
 from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError
-from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.queues.dead_message import Selection
 from tests.support.clusters.workers import Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
@@ -105,12 +104,6 @@ def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers
     assert [result.result for result, _ in sent if result.ready()] == []
     assert "has no parameter times" in ask(workers, "stats")["clusterkit_incompatible"]["retried"]
     assert f"total[{unknown.id}] is deferred for up to {TIMEOUT} s" in workers.log(next(iter(workers.nodes)))
-    with operator_app(workers.cluster.model) as operator:
-        store, file = operator.backend.client, operator.conf.clusterkit_cluster_file
-        eventually(
-            lambda: task_info.describe(store, file, unknown.id)["state"] == "DEFERRED",
-            what="`task show` reports the deferral",
-        )
 
     workers.wait_until_ready(workers.launch("twoversions", "--pool=threads", CLUSTERKIT_RELEASE="new"))
     orders = [call("order", number).delay() for number in range(20)]

@@ -493,7 +493,7 @@ def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
     steps = app.signature("tasks.probes.echo", task_id=first) | app.signature("no.such.task", task_id=dead)
     (steps | app.signature("tasks.probes.echo")).apply_async()
     try:
-        shows(page, dead, "DEAD-LETTERED")
+        shows(page, dead, "dead-lettered")
         assert "source=dead" in str(page.locator("header form").get_attribute("action"))
         shows(page, first, "Stopped at no.such.task (FAILURE).")
         browser.check_layout(page, "task-chain")

@@ -80,7 +80,7 @@ class Ledger:
     def check_history(self) -> None:
         def differences() -> list[tuple[str, str]]:
             tasks = self.history.search(Filter(since=self.began), limit=-1)
-            listed = Counter((task.id, task.state) for task in tasks)
+            listed = Counter((task.id, task.state.value) for task in tasks)
             listed.subtract(self.states.items())
             return sorted(entry for entry, excess in listed.items() if excess)
 

@@ -39,7 +39,7 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, eventually, suspended
 
-pytestmark = pytest.mark.live_services()
+pytestmark = pytest.mark.live_services("flower")
 QUEUE = "away"
 LIVE = {
     "queues": {name: {} for name in ("default", "cpu", "io", QUEUE)},

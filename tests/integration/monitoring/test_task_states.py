@@ -58,7 +58,7 @@ class Watch:
             self.batches.append(body if isinstance(body, list) else [body])
             events[message.delivery_info["exchange"]] += self.batches[-1]
         history = task_events.record(self.path, *events.values())
-        return {task_id: history.task(task_id) or Task(task_id, state="") for task_id in ids}
+        return {task_id: history.task(task_id) or Task(task_id) for task_id in ids}
 
     def wait_for(self, wanted: dict[str, str]) -> dict[str, Task]:
         """Wait until each task id has its state in ``wanted``, and return the tasks."""
@@ -190,7 +190,7 @@ def test_a_producer_can_report_no_state_and_alter_no_task(live: LiveCluster, wat
         connection.channel().basic_publish(message, notices.EXCHANGE, "task.succeeded")
         with pytest.raises(amqp.AccessRefused):
             connection.channel().basic_publish(message, notices.TRUSTED_EXCHANGE, "task.succeeded")
-    watch.wait_for({"new": "", "last": "PENDING"})
+    watch.wait_for({"new": "UNKNOWN", "last": "PENDING"})
     assert watch.tasks("other") == before
 
 
@@ -204,7 +204,7 @@ WAYS = {
     "requeue": ("SUCCESS", ["REQUEUED", "SUCCESS"]),
     "reject": ("FAILURE", ["FAILURE"]),
     "ignore": ("IGNORED", ["IGNORED"]),
-    "replace later": ("PENDING", ["REPLACED"]),
+    "replace later": ("REPLACED", ["REPLACED"]),
     "replace": ("SUCCESS", ["REPLACED", "SUCCESS"]),
     "send": ("SUCCESS", ["SUCCESS"]),
 }
@@ -243,7 +243,7 @@ def test_each_way_of_a_task_gives_its_state(
     chord([call("SUCCESS"), call("FAILURE", "fail")], call("FAILURE"), app=app).delay()
     watch.wait_for(wanted)  # a pool process that is killed below loses the events that it has not sent yet
     call("SUCCESS", task="rare", kwargs={"key": pool}).delay().get(timeout=WAIT_TIMEOUT)
-    limited = call("REQUEUED", task="rare", kwargs={"key": pool}).delay().id
+    limited = call("DEFERRED", task="rare", kwargs={"key": pool}).delay().id
     if pool != "gevent":
         wanted[app.send_task("awaits", queue="default").id] = "SUCCESS"
     if pool != "threads":
@@ -263,13 +263,13 @@ def test_each_way_of_a_task_gives_its_state(
     tasks = watch.wait_for(wanted | {running: "SUCCESS"})
 
     for way, (_, attempts) in WAYS.items():
-        assert [each["state"] for each in tasks[ids[way]].attempts if "started" in each] == attempts, way
+        assert [each.state for each in tasks[ids[way]].attempts if each.started] == attempts, way
     slept = tasks[ids["sleep"]].attempts[-1]
-    assert min(slept["runtime"], slept["ended"] - slept["started"]) >= 0.099
+    assert min(slept.runtime or 0, (slept.ended or 0) - (slept.started or 0)) >= 0.099
     for task_id in (limited, ids["retry later"], f"{ids['send']}-child"):
         assert (tasks[task_id].due or 0) > tasks[task_id].updated, task_id
-    assert tasks[unknown].attempts[0]["detail"].startswith("Deferred")
-    assert all(tasks[task_id].attempts[-1]["dead"] for task_id in (unknown, ids["reject"]))
+    assert tasks[unknown].attempts[0].detail.startswith("Deferred")
+    assert all(tasks[task_id].attempts[-1].dead for task_id in (unknown, ids["reject"]))
     assert {task.queue for task in tasks.values() if task.node} == {"default"}
 
     dead_letters.replay(live.model, Selection(names=(ids["reject"],)), force=True, report=print)

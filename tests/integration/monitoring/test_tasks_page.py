@@ -109,8 +109,9 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     row = wait_for(page, "/tasks?state=delayed", "Due in 1h")
     row.get_by_role("button", name="Revoke").click()
     browser.confirm(page, "Revoke")
-    assert "REVOKED" in row.inner_text()
-    assert task_id in page.request.get("/tasks?state=revoked").text()
+    assert "REVOKED" in page.request.get(f"/tasks?search={task_id}").text(), "the badge changes at once"
+    assert "REVOKED" in wait_for(page, "/tasks?state=revoked&search=1042", "1 task.").inner_text()
+    assert task_id not in page.request.get("/tasks?state=delayed").text()
     with page.expect_navigation():
         row.get_by_role("link").click()
     assert "REVOKED" in page.locator("h1").inner_text()

@@ -19,7 +19,7 @@ from clusterkit.runtime.executor import ClusterExecutor
 from clusterkit.runtime.monitor import task_info
 from tests.component.ops.config.test_plain_celery import export
 from tests.support.clusters.workers import ENTRY, Workers
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster
 from tests.support.stock import stockcelery
 
 pytestmark = pytest.mark.live_services()
@@ -61,9 +61,6 @@ def test_every_reader_decodes_compressed_results(
         assert isinstance(future.exception(timeout=WAIT_TIMEOUT), SoftTimeLimitExceeded)
         executor.shutdown()
 
-        # No node consumes `io`, so this chord stays open.
-        failing, waiting = app.signature("fail", queue="default"), app.signature("echo", ["c"], queue="io")
-        header = chord([failing, waiting], app.signature("echo"), app=app)().parent
-        eventually(lambda: task_info._outcomes(store, header.id), what="the first task is counted")
-        assert task_info._outcomes(store, header.id) == [(header[0].id, "FAILURE")]
-        assert "on purpose" in task_info.describe(store, file, header[0].id)["error"]
+        failed = app.send_task("fail", queue="default")
+        failed.get(timeout=WAIT_TIMEOUT, propagate=False)
+        assert "on purpose" in task_info.describe(store, file, failed.id)["error"]

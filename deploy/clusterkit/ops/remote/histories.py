@@ -14,7 +14,7 @@ from clusterkit.runtime.monitor import task_ids
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from clusterkit.runtime.contract.task_listing import ListedTask, Listing
+    from clusterkit.runtime.contract.task_listing import Description, ListedTask, Listing
 
 #: What only a task's first events report. A monitor that has its last event may have missed those.
 _CALL: Final = ("name", "queue", "args", "kwargs", "sent", "parent", "children")
@@ -67,7 +67,7 @@ def merge_listings(answers: Sequence[Answer], filters: Mapping[str, str], limit:
     }
 
 
-def merge_tasks(pages: Sequence[Mapping[str, Any]], task_id: str) -> dict[str, Any]:
+def merge_tasks(pages: Sequence[Mapping[str, Any]], task_id: str) -> Description:
     """Return the task of the Task page that has its latest event. Raise `BadInputError` for several ids."""
     whole = task_ids.expand(task_id, {page["task"]["id"] for page in pages} - {task_id})
     ranked = sorted(
@@ -80,7 +80,7 @@ def merge_tasks(pages: Sequence[Mapping[str, Any]], task_id: str) -> dict[str, A
         ),
         reverse=True,
     )
-    return _completed([page["task"] for page in ranked])
+    return cast("Description", _completed([page["task"] for page in ranked]))
 
 
 def _tasks(answers: Sequence[Answer], filters: Mapping[str, str]) -> list[ListedTask]:

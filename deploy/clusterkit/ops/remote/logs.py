@@ -9,10 +9,10 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from celery import states
 from rich.text import Text
 
 from clusterkit.ops.remote import playbook, session
+from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -75,8 +75,6 @@ def show_task(  # noqa: PLR0913 - options by name
         BadInputError: no host has a service of that name.
         ClusterUnreachableError: the logs of a host are missing, or the result store does not answer.
     """
-    from clusterkit.runtime.monitor import task_info  # noqa: PLC0415 - imports redis-py
-
     outcome = (fetch or _fetch)(cluster, service, entries, {}, task_id)
     results = _checked(cluster, outcome, service, console)
     logged = [
@@ -87,10 +85,10 @@ def show_task(  # noqa: PLR0913 - options by name
     ]
     Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
     task = session.describe_task(cluster, readable(task_id))
-    state, last = task["state"], (task["attempts"] or [{}])[-1]
-    if state in {states.PENDING, task_info.UNKNOWN}:
+    state, last = task["state"], next(reversed(task["attempts"]), None)
+    if state in {State.PENDING, State.UNKNOWN}:
         state = ". ".join([state, " ".join(task["notes"])]).strip()
-    elif state == last.get("state") and (since := last["ended"] or last["started"]):
+    elif last and state == last["state"] and (since := last["ended"] or last["started"]):
         state += f" since {datetime.fromisoformat(since):%Y-%m-%d %H:%M:%S} UTC"
     console.print(Text(f"task state: {readable(state)}"), soft_wrap=True)
     _raise_if_incomplete(cluster, outcome)

@@ -22,7 +22,7 @@ from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.task_listing import Listing
+    from clusterkit.runtime.contract.task_listing import Description, Listing
 
 #: Seconds. A search makes two queries of up to 10 s each.
 _TIMEOUT: Final = httpx.Timeout(30, connect=5)
@@ -47,7 +47,7 @@ def search(cluster: Cluster, filters: dict[str, str], limit: int) -> Listing:
     return listing
 
 
-def task(cluster: Cluster, task_id: str) -> dict[str, Any]:
+def task(cluster: Cluster, task_id: str) -> Description:
     """Return the Task page's description of a whole or shortened ``task_id``.
 
     Raises:
@@ -56,7 +56,8 @@ def task(cluster: Cluster, task_id: str) -> dict[str, Any]:
     """
     pages, warnings = _read(cluster, f"task/{quote(task_id, safe='')}")
     described = histories.merge_tasks([page for _, page in pages], task_id)
-    return described | {"notes": [*described["notes"], *warnings]}
+    described["notes"] += warnings
+    return described
 
 
 def _read(

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Access
     from clusterkit.ops.state.credentials.secrets import Role
+    from clusterkit.runtime.contract.task_listing import Description
 
 
 def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
@@ -106,7 +107,7 @@ def store(cluster: Cluster) -> Iterator[Redis]:
         ) from error
 
 
-def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
+def describe_task(cluster: Cluster, task_id: str) -> Description:
     """Return `task_info.describe` for a whole or shortened ``task_id``, with the history if Flower answers.
 
     Raises:
@@ -120,7 +121,7 @@ def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
         whole = task_info.whole_id(client, task_id)
         task = task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
     try:
-        task |= pages.task(cluster, whole)
+        return pages.task(cluster, whole)
     except ClusterUnreachableError as error:
         task["notes"].append(f"Only the result store was read: {error}.")
     return task

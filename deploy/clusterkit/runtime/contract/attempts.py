@@ -49,6 +49,8 @@ class State(StrEnum):
     """The task called `replace`. Its id now belongs to the last step of the replacement."""
     INTERRUPTED = "INTERRUPTED"
     """The node stopped without reporting an outcome. Only a monitor concludes this."""
+    REVOKING = "REVOKING"
+    """The task was revoked just now, and a node may yet report that it runs. No attempt has this state."""
     UNKNOWN = "UNKNOWN"
 
 

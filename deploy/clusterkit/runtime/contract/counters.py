@@ -411,6 +411,8 @@ class Report:
     """The node's `clock_ahead` in seconds."""
     retrying: dict[str, Retrying] = field(default_factory=dict)
     """By task name."""
+    started: float = 0
+    """The Unix time at which the node's process started. Earlier attempts on this node are over."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

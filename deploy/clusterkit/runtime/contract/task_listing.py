@@ -1,9 +1,9 @@
-"""What Flower's Tasks page answers to `clusterkit task search`. Times as text are in ISO 8601."""
+"""What Flower answers to `clusterkit task search` and `task show`. Times as text are in ISO 8601."""
 
 from __future__ import annotations
 
 import time
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 
 class Gap(NamedTuple):
@@ -53,3 +53,76 @@ class Listing(TypedDict):
     warnings: list[str]
     page: int
     has_more: bool
+
+
+class Progress(TypedDict):
+    """What a running task has stored in the form of celery-progress. A `total` of 0 is unknown."""
+
+    current: int
+    total: int
+    step: str | None
+
+
+class ShownAttempt(TypedDict):
+    """An `attempts.Attempt`. Durations are in seconds."""
+
+    state: str
+    dead: bool
+    started: str | None
+    ended: str | None
+    due: str | None
+    wait: float | None
+    seconds: float | None
+    queue: str
+    node: str
+    release: str
+    error: str
+    detail: str
+
+
+class Member(TypedDict):
+    """A task in a workflow."""
+
+    id: str
+    name: str
+    state: str
+    error: str
+
+
+class Step(Member):
+    """A step of a workflow: a task, a group or a chord's header. A task lacks the last four fields."""
+
+    kind: str
+    has_task: bool
+    size: NotRequired[int]
+    label: NotRequired[str]
+    counts: NotRequired[dict[str, int]]
+    members: NotRequired[list[Member]]
+
+
+class Description(TypedDict):
+    """A task, as its page shows it (docs/reference/pages.md)."""
+
+    id: str
+    name: str
+    state: str
+    label: str
+    last_seen: str
+    queue: str | None
+    args: str | None
+    kwargs: str | None
+    result: str | None
+    error: str
+    traceback: str | None
+    progress: Progress | None
+    sent: str | None
+    due: str | None
+    next_retry: str | None
+    parent: str | None
+    children: list[str]
+    attempts: list[ShownAttempt]
+    action: str
+    """What the page offers: "retry", "terminate", "revoke" or nothing."""
+    workflow: list[Step]
+    waiting: str
+    notes: list[str]

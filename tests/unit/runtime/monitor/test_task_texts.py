@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import date
 from decimal import Decimal
 from typing import Any
@@ -11,7 +10,8 @@ from uuid import UUID
 import pytest
 from kombu.utils.json import dumps
 
-from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor import workflow_steps
+from clusterkit.runtime.monitor.history import results
 
 CHORD_ERROR = "ChordError('Dependency 1 raised KeyError()')"
 NOT_RESUMED = "Stopped before total: its chord failed, and a retry does not resume it. Send the chord again."
@@ -29,11 +29,12 @@ NOT_RESUMED = "Stopped before total: its chord failed, and a retry does not resu
 def test_names_the_step_where_a_workflow_stopped_after_a_chord(
     states: list[str], error: str, sentence: str
 ) -> None:
-    body = [
+    body: list[Any] = [
         {"kind": "task", "name": name, "state": state, "error": error if state == "FAILURE" else ""}
         for name, state in zip(("total", "charge", "mail"), states, strict=False)
     ]
-    assert task_info._waiting([{"kind": "chord", "state": "SUCCESS"}, *body]) == sentence
+    body.insert(0, {"kind": "chord", "state": "SUCCESS"})
+    assert workflow_steps.waiting(body) == sentence
 
 
 @pytest.mark.parametrize(
@@ -46,4 +47,4 @@ def test_names_the_step_where_a_workflow_stopped_after_a_chord(
     ],
 )
 def test_shows_a_value_without_kombus_envelope(value: Any, text: str) -> None:
-    assert task_info._text(json.loads(dumps(value))) == text
+    assert results.parse(dumps({"status": "SUCCESS", "result": value}).encode()).value == text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import textwrap
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.text import Text
@@ -19,9 +19,11 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import task_ids
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.task_listing import Description, Member, Progress
+
 #: The members listed of a group.
 _LISTED = 10
-_TIMES = {"wait": "waited", "seconds": "ran"}
 
 commands = command_group("Find tasks, list the running ones, and show a task's state, workflow or stack.")
 
@@ -35,7 +37,11 @@ def search(
     ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
     state: Annotated[
-        str, typer.Option(help="waiting, delayed, retrying, running, failed, succeeded or revoked.")
+        str,
+        typer.Option(
+            help="waiting, delayed, retrying, received, running, failed, succeeded, revoked, ignored"
+            " or unknown."
+        ),
     ] = "",
     task: Annotated[str, typer.Option(help="Only tasks with this name.")] = "",
     queue: Annotated[str, typer.Option(help="Only tasks of this queue.")] = "",
@@ -201,45 +207,53 @@ def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json 
         _print(task)
 
 
-def _progress(current: int, total: int, step: str | None) -> str:
-    count = f"{current:,} of {total:,}" if total else f"{current:,}"
-    return f"{count}  {step}" if step else count
+def _progress(progress: Progress) -> str:
+    count = f"{progress['current']:,}" + (f" of {progress['total']:,}" if progress["total"] else "")
+    return f"{count}  {progress['step']}" if progress["step"] else count
 
 
-def _print(task: dict[str, Any]) -> None:
+def _line(prefix: str, state: str, *words: str | None, label: str = "", mark: str = "") -> None:
     from clusterkit.runtime.monitor.task_info import sign
 
-    def line(prefix: str, attempt: dict[str, Any], *names: str) -> None:
-        symbol, colour = sign(attempt["state"])
-        words = "  ".join(readable(str(attempt[name])) for name in names if attempt.get(name))
-        mark = "  ← this task" if prefix and attempt.get("id") == task["id"] else ""
-        state = f"{symbol} {readable(attempt['label'] if not prefix else attempt['state'])}  "
-        stdout.print(Text.assemble(prefix, (state, colour), words, (mark, "bold")), soft_wrap=True)
+    symbol, colour = sign(state)
+    badge = f"{symbol} {readable(label or state)}  "
+    text = "  ".join(readable(word) for word in words if word)
+    stdout.print(Text.assemble(prefix, (badge, colour), text, (mark, "bold")), soft_wrap=True)
 
-    line("", task, "name", "id")
-    task = task | {"progress": task["progress"] and _progress(**task["progress"])}
+
+def _print(task: Description) -> None:
+    def member_line(prefix: str, member: Member) -> None:
+        mark = "  ← this task" if member["id"] == task["id"] else ""
+        _line(prefix, member["state"], member["name"], member["id"], member["error"], mark=mark)
+
+    _line("", task["state"], task["name"], task["id"], label=task["label"])
+    facts = {**task, "progress": task["progress"] and _progress(task["progress"])}
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "sent", "due", "parent"):
-        if task[name]:
-            print_line(f"{name:11}{readable(str(task[name]))}")
+        if facts[name]:
+            print_line(f"{name:11}{readable(str(facts[name]))}")
     for number, attempt in enumerate(task["attempts"], 1):
-        times = {
-            name: f"{verb} {attempt[name]:g} s" for name, verb in _TIMES.items() if attempt[name] is not None
-        }
-        fields = attempt | times | {"time": attempt["started"] or attempt["ended"]}
-        line(f"attempt {number:<3}", fields, "time", *_TIMES, "node", "release", "error")
+        times = {"waited": attempt["wait"], "ran": attempt["seconds"]}
+        _line(
+            f"attempt {number:<3}",
+            attempt["state"],
+            "dead-lettered" if attempt.get("dead") else "",  # Flower of 1.0.0rc2 does not send it
+            attempt["started"] or attempt["ended"],
+            *(f"{verb} {seconds:g} s" for verb, seconds in times.items() if seconds is not None),
+            *(attempt["node"], attempt["release"], attempt["error"]),
+        )
         _print_lines(textwrap.indent(attempt["detail"], " " * 11))
     if task["workflow"]:
         print_line(f"workflow   {readable(task['waiting'])}")
     for step in task["workflow"]:
         branch, indent = ("└─ ", "   ") if step is task["workflow"][-1] else ("├─ ", "│  ")
         if step["kind"] == "task":
-            line(branch, step, "name", "id", "error")
+            member_line(branch, step)
             continue
         counts = ", ".join(f"{count:,} {state}" for state, count in step["counts"].items())
-        line(branch, step | {"summary": f"{step['label']}: {counts}"}, "summary")
+        _line(branch, step["state"], f"{step['label']}: {counts}")
         listed = step["members"][:_LISTED]
         for member in listed:
-            line(f"{indent}  ", member, "name", "id", "error")
+            member_line(f"{indent}  ", member)
         if step["size"] > len(listed):
             print_line(f"{indent}  and {step['size'] - len(listed):,} more")
     print_warnings(*map(readable, task["notes"]))

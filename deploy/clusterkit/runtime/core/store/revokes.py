@@ -27,7 +27,7 @@ RUNS, ABORT = "runs:", "abort:"
 #: Prefix for an entry that is kept longer. Its score is that much later.
 _LONG: Final = "long:"
 #: Seconds in which a node reports that it runs a revoked task, unless a task blocks its main process.
-_REPORT_WINDOW: Final = 60.0
+REPORT_WINDOW: Final = 60.0
 
 
 def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:
@@ -75,10 +75,11 @@ def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:
     return cursor, [member.removeprefix(_LONG.encode()) for member, _ in members]
 
 
-def latest(store: Any, count: int) -> list[str]:
-    """Return the ids and stamps among the newest ``count`` entries."""
-    members = (member.decode(errors="replace") for member in store.zrange(KEY, -count, -1))
-    return [member.removeprefix(_LONG) for member in members if not member.startswith((RUNS, ABORT))]
+def between(store: Any, since: float, until: float) -> list[tuple[str, float]]:
+    """Return the ids and stamps that were revoked between two Unix times, each with its time."""
+    entries = store.zrange(KEY, since, until, byscore=True, withscores=True)
+    members = ((member.decode(errors="replace"), at) for member, at in entries)
+    return [(member, at) for member, at in members if not member.startswith((RUNS, ABORT, _LONG))]
 
 
 def has(store: Any, wanted: list[str]) -> bool:
@@ -103,7 +104,7 @@ def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, A
     to run is reported as REVOKED. For a running task, the worker stores the final state.
     """
     score, kept_longer, runs, aborted = times
-    is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW
+    is_certain = kept_longer is not None if score is None else score < time.time() - REPORT_WINDOW
     if is_certain and runs is None and status in {states.PENDING, states.RETRY}:
         error = TaskRevokedError("revoked")
         return {

@@ -95,7 +95,7 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     settings["template_loader"] = template.DictLoader(templates)
     site, folder = Site(retry_file, broker_api, broker_ca), Path(retry_file).parent
     site.recorder = recording.start(folder / "history.json")
-    site.recorder.empty_queues = site.empty_queues
+    site.recorder.cluster = site
     known = logins.Logins(**json.loads((folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
 

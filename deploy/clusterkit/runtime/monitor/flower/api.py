@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
-from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -15,8 +14,11 @@ from flower.utils import search
 from flower.utils.tasks import SORT_KEYS
 from tornado import web
 
+from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
+from clusterkit.runtime.monitor.history.tasks import VIEWS
+from clusterkit.runtime.monitor.task_info import iso_time
 
 if TYPE_CHECKING:
     from clusterkit.runtime.monitor.history.tasks import Task
@@ -24,32 +26,29 @@ if TYPE_CHECKING:
 HISTORY: Final = History(Path(schema.FILE))
 #: The outcome of an attempt -> Flower's field for its time.
 _ENDS: Final = {
-    "SUCCESS": "succeeded",
-    "FAILURE": "failed",
-    "RETRY": "retried",
-    "REVOKED": "revoked",
-    "REJECTED": "rejected",
-    "REQUEUED": "rejected",
+    State.SUCCESS: "succeeded",
+    State.FAILURE: "failed",
+    State.RETRY: "retried",
+    State.REVOKED: "revoked",
+    State.REQUEUED: "rejected",
+    State.DEFERRED: "rejected",
 }
 #: A parameter of `/api/tasks`, and a qualifier in its `search` -> the field of `Filter`.
 _PARAMETERS: Final = {"taskname": "name", "workername": "node", "state": "state"}
 _QUALIFIERS: Final = {"worker": "node", "state": "state"}
 
 
-def iso_time(seconds: float | None) -> str | None:
-    """Return a Unix time in ISO 8601 and UTC."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat() if seconds else None
-
-
-def flower_fields(task: Task) -> dict[str, Any]:
-    """Return the fields of Celery's `events.state.Task` except `children`, and `Task.uncertain`."""
-    fields: dict[str, Any] = dict.fromkeys(("received", "started", "retries", "runtime", *_ENDS.values()))
+def flower_fields(task: Task) -> dict[str, object]:
+    """Return the fields of Celery's `events.state.Task` except `children`, and `uncertain`."""
+    fields: dict[str, object] = dict.fromkeys(("received", "started", "retries", "runtime", *_ENDS.values()))
     for attempt in task.attempts:
-        fields |= {name: attempt.get(name, fields[name]) for name in ("received", "started", "retries")}
-        if attempt["state"] in _ENDS:
-            fields[_ENDS[attempt["state"]]] = attempt.get("ended")
-        if attempt["state"] == "SUCCESS":
-            fields["runtime"] = attempt.get("runtime")
+        fields["received"] = attempt.received or fields["received"]
+        fields["started"] = attempt.started or fields["started"]
+        fields["retries"] = attempt.retries
+        if attempt.state in _ENDS:
+            fields[_ENDS[attempt.state]] = attempt.ended
+        if attempt.state is State.SUCCESS:
+            fields["runtime"] = attempt.runtime
     is_described = task.sent or fields["received"]  # unlike a step that was never sent
     root_id = task.root_id or (task.id if is_described else "")
     return fields | {
@@ -59,7 +58,7 @@ def flower_fields(task: Task) -> dict[str, Any]:
         **dict.fromkeys(("client", "clock", "exchange")),  # not recorded
         "uuid": task.id,
         "state": task.state,
-        "uncertain": task.uncertain,
+        "uncertain": task.state in VIEWS[State.UNKNOWN],
         "sent": task.sent,
         "timestamp": task.updated,
         "eta": iso_time(task.due),
@@ -101,8 +100,9 @@ class _TaskList(_Reader):
             tasks = tasks[offset : offset + limit]
         else:
             raise web.HTTPError(HTTPStatus.BAD_REQUEST, "sort_by must be one of %s", sorted(SORT_KEYS))
-        children = HISTORY.children([task["uuid"] for task in tasks])
-        return {task["uuid"]: task | {"children": children[task["uuid"]]} for task in tasks}
+        by_id = {str(task["uuid"]): task for task in tasks}
+        children = HISTORY.children(list(by_id))
+        return {task_id: task | {"children": children[task_id]} for task_id, task in by_id.items()}
 
     def _filter(self) -> Filter:
         values: dict[str, Any] = {"text": ""}

@@ -23,6 +23,7 @@ from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
+from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.metrics import Metrics
 from clusterkit.runtime.monitor.queues import health, overview
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -162,9 +163,11 @@ class Site:
         return list(counters.expected(self.store).get("nodes", ()))
 
     def empty_queues(self) -> list[str]:
-        """Return the task queues that are known to have no ready message."""
+        """Return the task queues known to have no ready message, and `DELAYED` if no task is delayed."""
         with contextlib.suppress(RedisError, ClusterkitError, *ERRORS):
-            return [queue["name"] for queue in self.queues()["queues"] if queue["ready"] == 0]
+            listed = self.cached(self.queues)
+            empty = [queue["name"] for queue in listed["queues"] if queue["ready"] == 0]
+            return empty if listed["delayed"] else [*empty, DELAYED]
         return []
 
     def reports(self) -> dict[str, counters.Report]:

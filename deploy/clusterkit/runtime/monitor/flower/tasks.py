@@ -3,45 +3,44 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.core.store import revokes
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_info
-from clusterkit.runtime.monitor.flower.api import HISTORY, iso_time
+from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Action
 from clusterkit.runtime.monitor.flower.task import REVOKE_DETAIL, TaskView
+from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
-from clusterkit.runtime.monitor.history.tasks import STATES
 from clusterkit.runtime.monitor.queues.dead_message import Selection
 
 if TYPE_CHECKING:
-    from clusterkit.runtime.contract.task_listing import Gap, ListedTask, Listing
-    from clusterkit.runtime.monitor.history.tasks import Task
+    from clusterkit.runtime.contract.task_listing import Gap, Listing
 
-#: `Filter.state` -> the name of its view.
+#: A key of `tasks.VIEWS` -> the name of its view.
 _VIEWS: Final = {
     "": "All",
     "WAITING": "Waiting",
     "DELAYED": "Delayed",
     "RETRY": "Retrying",
+    "RECEIVED": "Received",
     "STARTED": "Running",
     "FAILURE": "Failed",
     "SUCCESS": "Succeeded",
     "REVOKED": "Revoked",
+    "IGNORED": "Ignored",
+    "UNKNOWN": "Unknown",
 }
 _FILTERS: Final = ("search", "state", "name", "queue", "worker", "since", "until")
 _PAGE_SIZE: Final = 50
 _MAX_LISTED: Final = 1_000
 _MAX_COUNTED: Final = 100_000
-#: The newest revokes whose tasks the view Revoked lists before a worker has discarded them.
-_MAX_REVOKES: Final = 10_000
 
 
 class TasksPage(TaskView):
@@ -82,7 +81,7 @@ class TasksPage(TaskView):
 
     def _filter(self) -> Filter:
         filters = self.filters
-        if filters["state"] not in {*_VIEWS, *STATES.values()}:
+        if filters["state"] not in {*_VIEWS, *State}:
             views = ", ".join(_VIEWS.values()).lower()
             raise BadInputError(f"there is no state {filters['state']!r}", next_step=f"use one of {views}")
         period = Selection().between(filters["since"], filters["until"], ("since", "until"))
@@ -90,12 +89,7 @@ class TasksPage(TaskView):
             raise BadInputError(
                 "the period is empty, because a date means its midnight", next_step="choose a later until"
             )
-        revoked: list[str] = []
-        if filters["state"] == "REVOKED":
-            with contextlib.suppress(RedisError):  # `_listing` warns of that
-                revoked = revokes.latest(self.site.store, _MAX_REVOKES)
         return Filter(
-            revoked=tuple(revoked),
             text=filters["search"],
             name=filters["name"],
             queue=filters["queue"],
@@ -123,11 +117,9 @@ class TasksPage(TaskView):
             gap for gap in HISTORY.gaps(wanted.since or 0) if not wanted.until or gap.since < wanted.until
         ]
         warnings = [gap.warning for gap in gaps]
-        events = {task.id: self.reported(task) for task in tasks}
         try:
-            states = task_info.summaries(self.site.store, events)
+            results.refresh(self.site.store, tasks)
         except RedisError:
-            states = task_info.summaries(None, events)
             warnings.append("The result store does not answer, so a revoked task may be shown as waiting.")
         coverage = HISTORY.coverage()
         complete_since = coverage.complete_since(wanted.state)
@@ -138,10 +130,10 @@ class TasksPage(TaskView):
                 " early to save disk space, successes first. To keep more, raise history_max_mib."
             )
         listing: Listing = {
-            "tasks": [cast("ListedTask", _row(task) | states[task.id]) for task in tasks],
+            "tasks": [task_info.listed(task) for task in tasks],
             "total": total,
             "summary": self._summary(wanted, total),
-            "history_since": iso_time(complete_since) or "",
+            "history_since": task_info.iso_time(complete_since) or "",
             "warnings": warnings,
             "page": page,
             "has_more": has_more,
@@ -154,7 +146,7 @@ class TasksPage(TaskView):
         if wanted.state not in {"WAITING", "DELAYED", "RETRY"}:
             return f"{listed} {'task' if total == 1 else 'tasks'}."
         is_waiting = wanted.state == "WAITING"
-        count = self.in_broker(wanted.queue, is_delayed=not is_waiting)
+        count = self._in_broker(wanted.queue, is_delayed=not is_waiting)
         if count is None:
             return f"{listed} listed. The broker's count is unknown."
         summary = f"{listed} listed of {count:,} {'waiting' if is_waiting else 'delayed'} in the broker."
@@ -164,8 +156,19 @@ class TasksPage(TaskView):
         if not is_comparable or total in {count, _MAX_COUNTED}:
             return summary
         if total < count:
-            return f"{summary} Its count is a few seconds old, and includes tasks that were not announced."
+            return f"{summary} Its count is a few seconds old, and includes retries and unannounced tasks."
         return f"{summary} Its count is a few seconds old, and omits tasks that were purged or moved."
+
+    def _in_broker(self, queue: str, *, is_delayed: bool) -> int | None:
+        """Return the broker's count of all delayed tasks, or of those ready in ``queue`` ("" for all)."""
+        try:
+            overview = self.site.cached(self.site.queues)
+        except (ClusterkitError, RedisError):
+            return None
+        if is_delayed:
+            return int(overview["delayed"])
+        counts = [listed["ready"] for listed in overview["queues"] if queue in {"", listed["name"]}]
+        return sum(counts) if counts and None not in counts else None
 
     def selected(self, *_: str) -> list[str]:
         """Return the id on the row's button that was pressed, or else the checked ids."""
@@ -180,14 +183,6 @@ class TasksPage(TaskView):
         question = "Revoke this task?" if len(ids) == 1 else f"Revoke these {len(ids):,} tasks?"
         items = await asyncio.to_thread(self.calls, ids)
         return Action(("revoke", "task", *ids), question, "Revoke", REVOKE_DETAIL, items=items)
-
-
-def _row(task: Task) -> dict[str, Any]:
-    return {
-        **{name: getattr(task, name) for name in ("id", "name", "queue", "node", "args", "kwargs", "result")},
-        "time": iso_time(task.updated),
-        "seconds": task.attempts[-1].get("runtime") if task.attempts else None,
-    }
 
 
 def _utc(seconds: float) -> str:

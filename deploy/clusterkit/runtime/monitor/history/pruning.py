@@ -1,23 +1,26 @@
 """Keeps the history within its age and size, by deleting the oldest tasks, successes first."""
 
+# ruff: noqa: S608 - statements are built from constants
+
 from __future__ import annotations
 
-import json
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.monitor.history import schema
-from clusterkit.runtime.monitor.history.tasks import GONE, IN_BROKER, UNFINISHED
+from clusterkit.runtime.monitor.history.tasks import UNFINISHED
 
 if TYPE_CHECKING:
     import sqlite3
+    from collections.abc import Iterable
 
 _TASKS_PER_STEP: Final = 500
 #: Bytes of the limit that are left for the write-ahead log, and for what is added between two calls.
 _HEADROOM: Final = 16 * 2**20
-#: A row of totals takes about 100 bytes, so a tenth of the limit is the most that many task names can use.
-_LIMIT_PER_TOTAL: Final = 1_000
-#: Bytes of the limit for each old, unfinished task that is spared: 100,000 by default. Each step reads them.
+#: A row of totals takes about 200 bytes, so a tenth of the limit is the most that many task names can use.
+_LIMIT_PER_TOTAL: Final = 2_000
+#: Bytes of the limit for each old, unfinished task that is spared: 100,000 in 2 GiB. Each step counts them.
 _LIMIT_PER_SPARED: Final = 20_000
 #: The tasks are counted again when one in this many has been deleted, so counting costs the same at any size.
 _RECOUNT: Final = 20
@@ -56,8 +59,8 @@ class Pruner:
     def by_age(self, seconds: float, limit: int) -> None:
         """Delete what is older than ``seconds``. An unfinished task ages from its due time, if it has one."""
         oldest = time.time() - seconds
-        is_delayed = f"state IN {UNFINISHED} AND coalesce(due, 0) >= {oldest}"
-        while rows := self._oldest(f"updated < {oldest} AND NOT ({is_delayed})"):
+        is_delayed = f"{schema.among(UNFINISHED)} AND coalesce(due, 0) >= {oldest}"
+        while rows := self._oldest(State, f"updated < {oldest} AND NOT ({is_delayed})"):
             self._delete(rows)
         with self._database as database:
             for step, kept in ((schema.MINUTE, schema.MINUTES_KEPT), (schema.HOUR, seconds)):
@@ -66,23 +69,11 @@ class Pruner:
                 )
             excess = self._value("SELECT count(*) FROM totals") - limit // _LIMIT_PER_TOTAL
             if excess > 0:
-                oldest_total = self._value(f"SELECT time FROM totals ORDER BY time LIMIT 1 OFFSET {excess}")  # noqa: S608
+                oldest_total = self._value(f"SELECT time FROM totals ORDER BY time LIMIT 1 OFFSET {excess}")
                 database.execute("DELETE FROM totals WHERE time <= ?", (oldest_total,))
                 database.execute("UPDATE progress SET since = max(since, ?)", (oldest_total + schema.HOUR,))
             database.execute("UPDATE progress SET since = max(since, ?)", (oldest,))
             database.execute("DELETE FROM gaps WHERE until < ?", (oldest,))
-
-    def mark_gone(self, queues: list[str], before: float) -> None:
-        """Stop listing the tasks that were due ``before`` a Unix time as waiting in empty ``queues``."""
-        statement = f"""UPDATE tasks SET state = '{GONE}' WHERE number IN (
-            SELECT number FROM tasks INDEXED BY by_state WHERE state IN {IN_BROKER}
-            AND queue IN (SELECT value FROM json_each(:queues))
-            AND updated < :before AND coalesce(due, 0) < :before LIMIT {_TASKS_PER_STEP}
-        )"""  # noqa: S608 - constants
-        while queues:
-            with self._database as database:
-                if not database.execute(statement, {"queues": json.dumps(queues), "before": before}).rowcount:
-                    return
 
     def _pages(self, limit: int) -> int:
         page_size: int = self._value("PRAGMA page_size")
@@ -95,32 +86,33 @@ class Pruner:
         """
         if self._deletions_until_count <= 0:
             tasks = self._value("SELECT count(*) FROM tasks")
-            successes = self._value("SELECT count(*) FROM tasks WHERE state = 'SUCCESS'")
+            successes = self._value(f"SELECT count(*) FROM tasks WHERE {schema.among([State.SUCCESS])}")
             self._has_spare_successes = successes > tasks / 2
             self._deletions_until_count = tasks // _RECOUNT
         self._deletions_until_count -= _TASKS_PER_STEP
-        if self._has_spare_successes and (rows := self._oldest("state = 'SUCCESS'")):
+        if self._has_spare_successes and (rows := self._oldest([State.SUCCESS])):
             return rows
-        rows = self._oldest(f"state NOT IN {UNFINISHED}", _TASKS_PER_STEP + limit // _LIMIT_PER_SPARED)
-        return rows if len(rows) == _TASKS_PER_STEP else self._oldest("1")
+        rows = self._oldest(set(State) - UNFINISHED)
+        if len(rows) == _TASKS_PER_STEP:
+            newest = max(row[2] for row in rows)
+            older = f"SELECT count(*) FROM tasks WHERE {schema.among(UNFINISHED)} AND updated < {newest}"
+            if self._value(older) <= limit // _LIMIT_PER_SPARED:
+                return rows
+        return self._oldest(State)
 
-    def _oldest(self, condition: str, among: int = 0) -> list[Any]:
-        """Return a step's oldest rows that meet ``condition``: of all tasks, or of the ``among`` oldest."""
-        source = "tasks"
-        order = "ORDER BY updated"
-        if among:  # a second ORDER BY would read all of them
-            source = f"(SELECT * FROM tasks {order} LIMIT {among})"  # noqa: S608
-            order = ""
-        query = f"SELECT * FROM {source} WHERE {condition} {order} LIMIT {_TASKS_PER_STEP}"  # noqa: S608
-        return self._database.execute(query).fetchall()
+    def _oldest(self, states: Iterable[State], condition: str = "1") -> list[Any]:
+        """Return a step's oldest rows that are in ``states`` and meet ``condition``, by their number."""
+        numbers = f"""SELECT number FROM tasks INDEXED BY by_state WHERE {schema.among(states)}
+            AND {condition} ORDER BY updated LIMIT {_TASKS_PER_STEP}"""
+        return self._database.execute(
+            f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY number"
+        ).fetchall()
 
     def _delete(self, rows: list[Any]) -> None:
-        tasks = {row[0]: schema.from_row(row) for row in sorted(rows)}
+        from_row = schema.Rows(self._database).from_row
+        tasks = {row[0]: from_row(row) for row in rows}
         with self._database as database:
             database.executemany("DELETE FROM tasks WHERE number = ?", [(number,) for number in tasks])
-            database.executemany(
-                schema.INDEX, [("delete", number, schema.words(task)) for number, task in tasks.items()]
-            )
             newest = max(task.updated for task in tasks.values())
             database.execute("UPDATE progress SET pruned = max(pruned, ?)", (newest,))
             # A deletion makes the word index larger, until all its segments are merged. A negative number
@@ -130,7 +122,11 @@ class Pruner:
             if self._deletions_until_merge < 0:
                 self._deletions_until_merge = self._value("SELECT count(*) FROM tasks") // 4
                 pages = -pages
-            database.execute("INSERT INTO words (words, rank) VALUES ('merge', ?)", (pages,))
+            for index, text_of in schema.INDEXES.items():
+                schema.reindex(
+                    database, index, ((number, text_of(task), "") for number, task in tasks.items())
+                )
+                database.execute(f"INSERT INTO {index} ({index}, rank) VALUES ('merge', ?)", (pages,))
 
     def _value(self, query: str) -> Any:
         return self._database.execute(query).fetchall()[0][0]

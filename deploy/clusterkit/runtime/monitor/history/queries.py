@@ -7,18 +7,19 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import re
 import sqlite3
 import time
-from dataclasses import asdict, dataclass
+from collections import defaultdict
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
+from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.task_listing import Gap
-from clusterkit.runtime.monitor.history import schema
-from clusterkit.runtime.monitor.history.tasks import GONE, IN_BROKER, UNFINISHED, text
+from clusterkit.runtime.monitor.history import histogram, schema, text_search
+from clusterkit.runtime.monitor.history.tasks import VIEWS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from clusterkit.runtime.monitor.history.tasks import Task
@@ -27,27 +28,33 @@ if TYPE_CHECKING:
 MAX_LAG: Final = 30
 #: Seconds after which a query is cancelled. While it runs, SQLite cannot reuse its write-ahead log.
 _TIMEOUT: Final = 10
-_VIEWS: Final = {
-    "WAITING": f"state IN {IN_BROKER} AND coalesce(due, 0) <= :now",
-    "DELAYED": f"state IN {IN_BROKER} AND due > :now",
-    "REVOKED": f"""state IN {(*IN_BROKER, "REVOKED")}
-        AND (state = 'REVOKED' OR id IN (SELECT value FROM json_each(:revoked)))""",
-}
+#: What a view needs beyond its states.
+_DUE: Final = {"WAITING": "coalesce(due, 0) <= :now", "DELAYED": "due > :now"}
+_FAILURE: Final = schema.CODES[State.FAILURE]
 _CONDITIONS: Final = {
-    "name": "name = :name",
-    "queue": "queue = :queue",
-    "node": "node = :node",
+    **{column: f"{column} = {schema.label(f':{column}')}" for column in ("name", "queue", "node", "release")},
     "parent_id": "parent_id = :parent_id",
     "since": "updated >= :since",
     "until": "updated < :until",
-    "received_since": "json_extract(attempts, '$[#-1].received') >= :received_since",
-    "received_until": "json_extract(attempts, '$[#-1].received') <= :received_until",
+    "received_since": f"updated + 1.0 * received / {schema.TICKS} >= :received_since",
+    "received_until": f"updated + 1.0 * received / {schema.TICKS} <= :received_until",
+    "error_class": "error_class = :error_class",
+    "rerun": "rerun",
+    "failed_since": "failed >= :failed_since",
+    # Of an earlier attempt, value 0 is the outcome and value 6 the end.
+    "failed_until": f"""(failed < :failed_until OR EXISTS (
+        SELECT 1 FROM (
+            SELECT updated + 1.0 * json_extract(value, '$[6]') / {schema.TICKS} AS at
+            FROM json_each(earlier) WHERE json_extract(value, '$[0]') = {_FAILURE}
+        ) WHERE at >= coalesce(:failed_since, 0) AND at < :failed_until
+    ))""",
 }
-_TEXT: Final = "printf(' %s %s %s %s %s ', id, name, args, kwargs, error)"
+_LINKED: Final = "steps CROSS JOIN tasks ON number = steps.rowid WHERE steps MATCH :word"
 _FROM_TOTALS: Final = """FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
     AND :name IN ('', name) AND :queue IN ('', queue)"""
 _TOTALS: Final = f"""sum(succeeded), sum(failed), sum(retried),
-    1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
+    1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max),
+    total(run_sum), sum(cpu_sum), sum(memory_sum)
     {_FROM_TOTALS}"""
 
 
@@ -60,12 +67,15 @@ class Filter:
     """Conditions that a task must all meet. An empty value matches every task."""
 
     text: str = ""
-    """An id, at least its first eight characters, or whole words of the name, arguments and error."""
+    """An id, at least its first eight characters, or whole terms of the name, arguments and error. A term
+    that ends in `*` is a prefix."""
     name: str = ""
     queue: str = ""
     state: str = ""
-    """A `Task.state`; or WAITING or DELAYED, which divide the tasks in the broker by their due time."""
+    """One of `VIEWS`, or else a `State`."""
     node: str = ""
+    release: str = ""
+    """With `node`, of the last attempt."""
     parent_id: str = ""
     since: float | None = None
     """With `until`, the period of the task's latest event."""
@@ -73,8 +83,34 @@ class Filter:
     received_since: float | None = None
     """With `received_until`, the period in which a node last received the task."""
     received_until: float | None = None
-    revoked: tuple[str, ...] = ()
-    """Ids that REVOKED also matches while they are in the broker, where a revoke causes no event."""
+    failed_since: float | None = None
+    """With `failed_until`, a period in which the task failed, even if it has been retried since."""
+    failed_until: float | None = None
+    error_class: str = ""
+    """The class of the latest error of a task that has failed. With `name`, it selects an `ErrorGroup`."""
+    rerun: bool = False
+    """Whether the task was delivered again after its node or process had died while running it."""
+
+
+class Stale(NamedTuple):
+    """The fields of a `Task` that decide whether to review it."""
+
+    id: str
+    node: str
+    updated: float
+
+
+class ErrorGroup(NamedTuple):
+    """The tasks of one name whose errors have the same class."""
+
+    name: str
+    error_class: str
+    tasks: int
+    first: float
+    """With `last`, the earliest and the latest time at which one of the tasks last failed."""
+    last: float
+    error: str
+    """The whole error of one of the tasks."""
 
 
 class Totals(NamedTuple):
@@ -87,6 +123,19 @@ class Totals(NamedTuple):
     wait_max: float = 0
     run_mean: float | None = None
     run_max: float = 0
+    run_sum: float = 0
+    cpu_sum: float | None = None
+    memory_sum: float | None = None
+    """Bytes by which the attempts raised their processes' peak memory."""
+
+
+class Percentiles(NamedTuple):
+    """Seconds, within 10 %, or None if nothing was measured."""
+
+    wait_median: float | None = None
+    wait_p95: float | None = None
+    run_median: float | None = None
+    run_p95: float | None = None
 
 
 class ReleaseMark(NamedTuple):
@@ -113,7 +162,7 @@ class Coverage(NamedTuple):
     @classmethod
     def read(cls, database: sqlite3.Connection) -> Coverage:
         """Return the coverage of an open history."""
-        oldest_failure = "SELECT min(updated) FROM tasks WHERE state = 'FAILURE'"
+        oldest_failure = f"SELECT min(updated) FROM tasks WHERE state = {_FAILURE}"
         query = f"SELECT since, until, pruned, ({oldest_failure}) FROM progress"
         return cls(*database.execute(query).fetchall()[0])
 
@@ -133,15 +182,24 @@ class History:
     def task(self, task_id: str) -> Task | None:
         """Return the task with exactly this id, or None."""
         with self._connect() as database:
-            row = schema.find(database, text(task_id))
-        return self._tasks([row])[0] if row else None
+            row = schema.Rows(database).find(text(task_id))
+            return _tasks(database, [row])[0] if row else None
 
     def search(self, wanted: Filter, limit: int = 50, offset: int = 0) -> list[Task]:
         """Return matching tasks, newest first: by their first event with a text, and else by their latest."""
         source, values = _selection(wanted)
         order = "words.rowid" if values["match"] else "updated"
-        query = f"SELECT tasks.* FROM {source} ORDER BY {order} DESC LIMIT :limit OFFSET :offset"
-        return self._tasks(self._rows(query, limit=limit, offset=offset, **values))
+        numbers = f"SELECT number FROM {source} ORDER BY {order} DESC LIMIT :limit OFFSET :offset"
+        order = "number" if values["match"] else "updated DESC, number"
+        query = f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY {order} DESC"
+        return self._select(query, limit=limit, offset=offset, **values)
+
+    def ids(self, wanted: Filter, limit: int = -1) -> list[str]:
+        """Return the ids of all tasks that match at one moment, in no order. A million take 100 MB."""
+        source, values = _selection(wanted)
+        with self._connect() as database:
+            rows = database.execute(f"SELECT id FROM {source} LIMIT :limit", values | {"limit": limit})
+            return [schema.unpack_id(task_id) for (task_id,) in rows]
 
     def count(self, wanted: Filter, limit: int = 10_000) -> int:
         """Return the number of matching tasks, up to ``limit``; -1 counts all."""
@@ -149,14 +207,71 @@ class History:
         query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
         return int(self._rows(query, limit=limit, **values)[0][0])
 
+    def counts(self, wanted: Filter, limit: int = 10_000) -> dict[str, int]:
+        """Return the `count` of each of `VIEWS`. The state of ``wanted`` is ignored."""
+        return {view: self.count(replace(wanted, state=view), limit) for view in VIEWS}
+
+    def error_groups(self, wanted: Filter, limit: int = 50) -> list[ErrorGroup]:
+        """Return the largest groups of the matching tasks that have failed, even if they were retried."""
+        source, values = _selection(replace(wanted, failed_since=wanted.failed_since or 1))
+        error = "(SELECT error FROM tasks WHERE number = newest)"
+        query = f"""SELECT name, error_class, count, first, last, {error} FROM (
+            SELECT name, error_class, count(*) AS count, min(failed) AS first, max(failed) AS last,
+                max(number) AS newest
+            FROM {source} GROUP BY name, error_class ORDER BY count DESC, last DESC LIMIT :limit
+        )"""
+        with self._connect() as database:
+            rows = database.execute(query, values | {"limit": limit}).fetchall()
+            return [ErrorGroup(schema.Rows(database).text(row[0]), *row[1:]) for row in rows]
+
     def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
         """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
         query = f"SELECT id FROM {schema.MATCHING} WHERE words MATCH ? AND parent_id = ? LIMIT 10000"
+        children = {}
         with self._connect() as database:
-            return {
-                parent: [row[0] for row in database.execute(query, (f"p{schema.id_word(parent)}", parent))]
-                for parent in ids
-            }
+            for parent in ids:
+                rows = database.execute(query, (schema.id_word(parent, "p"), schema.pack_id(parent)))
+                children[parent] = [schema.unpack_id(task_id) for (task_id,) in rows]
+        return children
+
+    def before(self, kind: str, step_id: str) -> Task | None:
+        """Return the first task whose `links` have this later step of a workflow, or None."""
+        word = schema.id_word(text(step_id), kind)
+        return next(iter(self._select(f"SELECT tasks.* FROM {_LINKED} LIMIT 1", word=word)), None)
+
+    def members(self, kind: str, group_id: str, limit: int = 100) -> list[Task]:
+        """Return the members of a "group" or "chord" by position: failures first, and successes last."""
+        failures = schema.among([State.FAILURE, State.REVOKED])
+        order = f"NOT {failures}, {schema.among([State.SUCCESS])}, json_extract(links, '$[0][4]')"
+        numbers = f"SELECT number FROM {_LINKED} ORDER BY {order} LIMIT :limit"
+        query = f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY {order}"
+        return self._select(query, word=schema.id_word(text(group_id), f"member{kind}"), limit=limit)
+
+    def member_counts(self, kind: str, group_id: str) -> dict[State, int]:
+        """Return the number of `members` in each state."""
+        query = f"SELECT state, count(*) FROM {_LINKED} GROUP BY state"
+        rows = self._rows(query, word=schema.id_word(text(group_id), f"member{kind}"))
+        return {schema.STATES[state]: count for state, count in rows}
+
+    def stale(
+        self,
+        states: Iterable[State],
+        since: float = 0,
+        before: float = math.inf,
+        queues: Iterable[str] | None = None,
+        limit: int = -1,
+    ) -> list[Stale]:
+        """Return tasks whose latest event is in a period, and that were due before its end."""
+        source, values = "by_state WHERE", {"since": since, "before": before, "limit": limit}
+        if queues is not None:
+            labels = f"SELECT {schema.label('value')} FROM json_each(:queues)"
+            source = f"by_queue WHERE queue IN ({labels}) AND"
+        query = f"""SELECT id, node, updated FROM tasks INDEXED BY {source} {schema.among(states)}
+            AND updated >= :since AND updated < :before AND coalesce(due, 0) < :before LIMIT :limit"""
+        with self._connect() as database:
+            rows = database.execute(query, {**values, "queues": json.dumps(list(queues or ()))}).fetchall()
+            node_of = schema.Rows(database).text
+            return [Stale(schema.unpack_id(task_id), node_of(node or ""), at) for task_id, node, at in rows]
 
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""
@@ -176,6 +291,26 @@ class History:
         rows = self._rows(query, step=step, rows=resolution, since=start, until=until, name=name, queue=queue)
         empty = dict.fromkeys(range(start, math.ceil(until), step), Totals())
         return empty | {row[0]: Totals(*row[1:]) for row in rows}
+
+    def percentiles(
+        self, since: float, until: float, step: int, name: str = "", queue: str = ""
+    ) -> dict[int, Percentiles]:
+        """Return the median and the 95th percentile for each point of `series`."""
+        start = int(since - since % step)
+        query = f"SELECT time - time % :step, wait_histogram, run_histogram {_FROM_TOTALS}"
+        resolution = schema.MINUTE if step % schema.HOUR else schema.HOUR
+        rows = self._rows(query, step=step, rows=resolution, since=start, until=until, name=name, queue=queue)
+        waits: dict[int, list[bytes]] = defaultdict(list)
+        runs: dict[int, list[bytes]] = defaultdict(list)
+        for at, wait, run in rows:
+            waits[at].append(wait)
+            runs[at].append(run)
+        return {
+            at: Percentiles(
+                *histogram.percentiles(waits[at], 0.5, 0.95), *histogram.percentiles(runs[at], 0.5, 0.95)
+            )
+            for at in range(start, math.ceil(until), step)
+        }
 
     def by_name(self, since: float, until: float, name: str = "", queue: str = "") -> dict[str, Totals]:
         """Return the totals of each task name, for whole minutes, or whole hours beyond two days."""
@@ -226,24 +361,12 @@ class History:
 
     def gaps(self, since: float = 0) -> list[Gap]:
         """Return the gaps that end after ``since``, oldest first. The last ends now if the recorder lags."""
-        rows = self._rows("SELECT * FROM gaps WHERE until > :since ORDER BY since", since=since)
-        recorded = self.coverage().until
-        if recorded < time.time() - MAX_LAG:
-            rows.append((recorded, time.time(), "the recorder is stopped or behind"))
-        return [Gap(*row) for row in rows]
+        with self._connect() as database:
+            return _gaps(database, since)
 
-    def _tasks(self, rows: list[Sequence[Any]]) -> list[Task]:
-        with self._connect():  # reports a damaged row
-            tasks = [schema.from_row(row) for row in rows]
-        complete_since = max((gap.until for gap in self.gaps()), default=0)
-        for task in tasks:
-            has_expired = task.state in IN_BROKER and (task.expires or math.inf) < time.time()
-            is_before_gap = max(task.updated, task.due or 0) < complete_since
-            task.uncertain = task.state in UNFINISHED and (has_expired or is_before_gap)
-            if task.state == GONE:
-                task.state = "PENDING"
-                task.uncertain = True
-        return tasks
+    def _select(self, query: str, **values: object) -> list[Task]:
+        with self._connect() as database:
+            return _tasks(database, database.execute(query, values).fetchall())
 
     def _rows(self, query: str, **values: object) -> list[Any]:
         with self._connect() as database:
@@ -258,6 +381,7 @@ class History:
                 sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)
             ) as database:
                 database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
+                database.create_function("has_terms", 3, text_search.has_terms)
                 schema.check_version(database)
                 yield database
         except sqlite3.Error as error:
@@ -269,37 +393,48 @@ class History:
             raise HistoryError(f"cannot read the task history {self.path}: {error}") from error
 
 
-def _patterns(term: str) -> list[str]:
-    """Return the GLOB patterns of a term such as `a.b-c`, in any case. An email address must be whole."""
-    letters = "".join(
-        f"[{letter.lower()}{letter.upper()}]" if letter.isalpha() else letter for letter in term
-    )
-    if not re.fullmatch(r"[^@/]+@[^@/.]+\.[^@/]+", term):
-        return [f"*{letters}*"]
-    before = "*[^0-9A-Za-z_+.-]"
-    return [f"{before}{letters}[^0-9A-Za-z.-]*", f"{before}{letters}.[^0-9A-Za-z]*"]
+def _gaps(database: sqlite3.Connection, since: float = 0) -> list[Gap]:
+    rows = database.execute("SELECT * FROM gaps WHERE until > ? ORDER BY since", (since,)).fetchall()
+    recorded = database.execute("SELECT until FROM progress").fetchall()[0][0]
+    if recorded < time.time() - MAX_LAG:
+        rows.append((recorded, time.time(), "the recorder is stopped or behind"))
+    return [Gap(*row) for row in rows]
+
+
+def _tasks(database: sqlite3.Connection, rows: list[Sequence[Any]]) -> list[Task]:
+    tasks = list(map(schema.Rows(database).from_row, rows))
+    complete_since = max((gap.until for gap in _gaps(database)), default=0)
+    for task in tasks:
+        task.note_gap(complete_since)
+    return tasks
 
 
 def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
     """Return the SQL after FROM, and its parameters."""
-    values = asdict(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
-    values["revoked"] = json.dumps(wanted.revoked)
-    conditions = [condition for name, condition in _CONDITIONS.items() if values[name]]
-    if wanted.state:
-        conditions.append(_VIEWS.get(wanted.state, "state = :state"))
-    matches = [f"p{schema.id_word(text(wanted.parent_id))}"] if wanted.parent_id else []
-    if sought := values["text"]:
-        words = " ".join(f'"{word}"' for word in re.findall(r"[^\W_]+", sought)) or '""'
-        is_prefix = re.fullmatch("[0-9a-f]{8}[0-9a-f-]{0,27}", sought)
-        as_id = f"{schema.id_prefix(sought)}*" if is_prefix else schema.id_word(sought)
-        matches.append(f"({as_id} OR ({words}))")
-        # The index ignores the order of words, so it would find `ann@b.org, bo@a.org` for `ann@a.org`.
-        for index, term in enumerate(re.findall(r"\w+(?:[-+.@/]\w+)+", sought)):
-            patterns = {f"term{index}_{number}": pattern for number, pattern in enumerate(_patterns(term))}
-            values |= patterns
-            conditions.append(f"({' OR '.join(f'{_TEXT} GLOB :{name}' for name in patterns)})")
+    values = vars(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
+    values["parent_id"] = schema.pack_id(text(wanted.parent_id))
+    states = VIEWS.get(wanted.state) or [state for state in State if wanted.state in {"", state}]
+    # With a list of states, SQLite reads only the newest entries of each state in the index.
+    conditions = [schema.among(states), _DUE.get(wanted.state, "1")]
+    conditions += [condition for name, condition in _CONDITIONS.items() if values[name]]
+    has_failed = bool(wanted.error_class or wanted.failed_since or wanted.failed_until)
+    if has_failed:
+        conditions.append("failed")
+    matches = [schema.id_word(text(wanted.parent_id), "p")] if wanted.parent_id else []
+    if values["text"]:
+        search = text_search.parse(values["text"])
+        matches.append(search.match)
+        if search.patterns:
+            conditions.append(text_search.CONDITION)
     values["match"] = " AND ".join(matches)
-    source = f"{schema.MATCHING} WHERE words MATCH :match" if matches else "tasks WHERE 1"
-    if not matches and wanted.state not in {"", "SUCCESS"}:
-        source = "tasks INDEXED BY by_state WHERE 1"  # SQLite does not know that the other states are rare
-    return " AND ".join([source, *conditions]), values
+    if matches:
+        return " AND ".join([f"{schema.MATCHING} WHERE words MATCH :match", *conditions]), values
+    # SQLite does not know which conditions are rare.
+    indexes = {
+        "by_error": has_failed,
+        "by_rerun": wanted.rerun,
+        "by_name": wanted.name,
+        "by_queue": wanted.queue,
+    }
+    index = next((index for index, applies in indexes.items() if applies), "by_state")
+    return f"tasks INDEXED BY {index} WHERE {' AND '.join(conditions)}", values

@@ -14,15 +14,18 @@ from array import array
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from redis.exceptions import RedisError
+
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, Inbox
 from clusterkit.runtime.monitor.history.period import PeriodWatch
 from clusterkit.runtime.monitor.history.pruning import Pruner
-from clusterkit.runtime.monitor.history.queries import MAX_LAG, Coverage
+from clusterkit.runtime.monitor.history.queries import MAX_LAG, Coverage, History, HistoryError
+from clusterkit.runtime.monitor.history.review import Cluster, Review
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     import kombu
 
@@ -36,6 +39,8 @@ _TIMEOUT: Final = 30.0
 _RETRY_DELAY: Final = 3.0
 #: Seconds between the writes of `progress.until`.
 _PROGRESS_INTERVAL: Final = 3
+#: Seconds between reviews.
+_REVIEW_INTERVAL: Final = 5
 #: Seconds of lag that are a problem. A burst of tasks causes less.
 _FAR_BEHIND: Final = 300
 #: Bytes of messages after which a transaction ends.
@@ -69,11 +74,13 @@ class Recorder(threading.Thread):
     ) -> None:
         super().__init__(name="recorder", daemon=True)
         self.stopping = threading.Event()
-        #: Returns the task queues that have no ready message. A purge sends no event.
-        self.empty_queues: Callable[[], list[str]] = list
+        #: Once this is set, the history is compared with it (`Review`).
+        self.cluster: Cluster | None = None
         self._broker = broker
         self._path = path.absolute()
         self._old = self._path.with_suffix(f".old{path.suffix}")
+        #: It stays in place, where a rollback finds it.
+        self._of_rc2 = self._path.with_name(schema.RC2_FILE)
         self._seconds = days * 24 * schema.HOUR
         self._max_bytes = max_mib * _MIB if max_mib else default_size(self._path.parent)
         limit = f"{self._max_bytes // _MIB:,} MiB{'' if max_mib else ', the default for its disk'}"
@@ -125,6 +132,9 @@ class Recorder(threading.Thread):
             damaged.unlink()
         if not self._path.exists():
             _delete(self._path)  # its log
+            if self._of_rc2.exists() and not self._path.with_suffix(_REPLACED).exists():
+                self._set_aside("the history of 1.0.0rc2 has another format, and was not converted")
+                logger.warning("cannot read %s of 1.0.0rc2; started an empty task history", self._of_rc2)
         self._expire_old()
         try:
             writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
@@ -155,13 +165,16 @@ class Recorder(threading.Thread):
             logger.warning("%s; moved it to %s, and started an empty task history", reason, self._old)
 
     def _expire_old(self) -> None:
-        """Delete the file that was set aside when its tasks expire, or before it displaces newer tasks."""
-        with contextlib.suppress(FileNotFoundError):
-            is_expired = self._old.stat().st_mtime < time.time() - self._seconds
-            size = self._path.stat().st_size if self._path.exists() else 0
-            if is_expired or self._spare_bytes() < size // 10 + _SMALLEST:  # more than `Pruner` leaves unused
-                _delete(self._old)
-                logger.warning("deleted %s: %s", self._old, "too old" if is_expired else "low disk space")
+        """Delete a file that was set aside when its tasks expire, or before it displaces newer tasks."""
+        for old in (self._old, self._of_rc2):
+            with contextlib.suppress(FileNotFoundError):
+                is_expired = old.stat().st_mtime < time.time() - self._seconds
+                size = self._path.stat().st_size if self._path.exists() else 0
+                if (
+                    is_expired or self._spare_bytes() < size // 10 + _SMALLEST
+                ):  # more than `Pruner` leaves unused
+                    _delete(old)
+                    logger.warning("deleted %s: %s", old, "too old" if is_expired else "low disk space")
 
     def _connect(self, stack: contextlib.ExitStack) -> Inbox:
         broker: Any = self._broker.clone()
@@ -173,7 +186,8 @@ class Recorder(threading.Thread):
     def _record(self, writer: Writer, inbox: Inbox) -> None:
         session = _Session(writer, inbox)
         pruner = Pruner(writer.database)
-        next_chores = 0.0
+        review = Review(History(self._path), writer)
+        next_chores = next_review = 0.0
         while not self.stopping.is_set() and not self._is_lost():
             has_more = inbox.poll()
             self._expire_old()
@@ -188,9 +202,14 @@ class Recorder(threading.Thread):
                 next_chores = time.monotonic() + schema.MINUTE
                 pruner.by_age(self._seconds, self._max_bytes)
                 self.period.update(time.time(), Coverage.read(writer.database), pruner.fullness(limit))
-                if not has_more:
-                    pruner.mark_gone(self.empty_queues(), self._until - MAX_LAG)
                 inbox.repair()
+            if self.cluster and time.monotonic() > next_review:
+                try:
+                    review.run(self.cluster)
+                    next_review = time.monotonic() + _REVIEW_INTERVAL
+                except (RedisError, HistoryError) as error:  # recording must go on
+                    logger.warning("cannot review the task history; retrying in %d s: %s", _TIMEOUT, error)
+                    next_review = time.monotonic() + _TIMEOUT
             self.stopping.wait(_INTERVAL / 100 if has_more else _INTERVAL)
 
     def _limit(self) -> int:

@@ -1,67 +1,57 @@
-"""A task in the history, and how an event changes it. Times are Unix seconds on the sender's clock.
+"""A task in the history: how an event changes it, and which state follows. Times are Unix seconds.
 
 The events of one node arrive in order. Those of different nodes, and `task-sent`, arrive in any order.
 """
 
 from __future__ import annotations
 
-import contextlib
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+import time
+from dataclasses import dataclass, field, fields
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
+from celery import states
+
+from clusterkit.runtime.contract.attempts import FINAL, LONGEST_NAME, RETURNING, Attempt, Link, State
+from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
+from clusterkit.runtime.contract.queues import DELAY_LEVELS
+from clusterkit.runtime.core.store.revokes import REPORT_WINDOW
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from clusterkit.runtime.monitor.history.events import Call, Delivery, Sent
 
-#: The states in which a task's message is in the broker.
-IN_BROKER: Final = ("PENDING", "RETRY", "REQUEUED")
-#: The stored state of a task that has left its queue without an event. Queries return it as uncertain.
-GONE: Final = "GONE"
-UNFINISHED: Final = (*IN_BROKER, "RECEIVED", "STARTED")
-STATES: Final = {
-    "task-sent": "PENDING",
-    "task-received": "RECEIVED",
-    "task-started": "STARTED",
-    "task-succeeded": "SUCCESS",
-    "task-failed": "FAILURE",
-    "task-retried": "RETRY",
-    "task-revoked": "REVOKED",
-    "task-rejected": "REJECTED",
-    "task-cancelled": "REQUEUED",
-    "task-ignored": "IGNORED",
+#: The states in which a task's message is in the broker, and those in which a node has it.
+IN_BROKER: Final = frozenset({State.PENDING, *RETURNING})
+HELD: Final = frozenset({State.RECEIVED, State.STARTED})
+UNFINISHED: Final = IN_BROKER | HELD
+#: A view of the list -> its states. A task is in exactly one: its due time decides between the first two.
+VIEWS: Final = {
+    "WAITING": IN_BROKER - {State.RETRY},
+    "DELAYED": IN_BROKER - {State.RETRY},
+    "RETRY": frozenset({State.RETRY}),
+    "RECEIVED": frozenset({State.RECEIVED}),
+    "STARTED": frozenset({State.STARTED}),
+    "FAILURE": frozenset({State.FAILURE}),
+    "SUCCESS": frozenset({State.SUCCESS}),
+    "REVOKED": frozenset({State.REVOKED, State.REVOKING}),
+    "IGNORED": frozenset({State.IGNORED}),
+    "UNKNOWN": frozenset({State.UNKNOWN, State.INTERRUPTED}),
 }
 MAX_ATTEMPTS: Final = 20
-#: Characters kept of a name or id, of a value (Celery cuts its own at 1,024), and of a traceback.
-LONGEST_NAME: Final = 250
-_LONGEST_VALUE: Final = 2_000
-_LONGEST_TRACEBACK: Final = LONGEST_TEXT + 100  # workers have already cut out the middle, and marked that
-#: The year 5138. `datetime` cannot show much later times.
-_LATEST: Final = 1e11
+#: What the status of a stored result says without any event. An app's own status means running.
+_STORED: Final = {"": State.UNKNOWN, **{state.value: state for state in State}}
+_ATTEMPT_FIELDS: Final = [field.name for field in fields(Attempt)]
 
 
-class Attempt(TypedDict, total=False):
-    """One delivery to a node. Only `node`, `state` and `retries` are always present."""
+class Doubt(StrEnum):
+    """Why an unfinished task may have moved on without an event."""
 
-    node: str
-    state: str
-    retries: int
-    release: str
-    sent: float
-    """Identifies the message: a retry or a replay has a new time, and a redelivery the same."""
-    received: float
-    started: float
-    ended: float
-    waited: float
-    """Seconds from when the task was sent or due until it started."""
-    runtime: float
-    due: float
-    """The time of the next attempt."""
-    error: str
-    detail: str
-    dead: bool
+    NONE = ""
+    GAP = "gap"
+    GONE = "gone"
+    """It should be waiting in a queue that was empty, or running on a node that ran nothing."""
+    SILENT = "silent"
+    """Its node has no report in the result store. A new report lifts this doubt."""
 
 
 @dataclass(slots=True)
@@ -71,16 +61,13 @@ class Task:
     id: str
     name: str = ""
     queue: str = ""
-    state: str = "PENDING"
-    """The last reported state: a value of `STATES`."""
     updated: float = 0.0
-    """The time of the latest event."""
+    """The time of the latest event, or 0 if the history does not have the task."""
     sent: float | None = None
     resent: float = 0
-    """When a trusted sender published a message that no node has received yet, or 0."""
+    """When a further message with this id was published, until a node receives it; otherwise 0."""
     due: float | None = None
     expires: float | None = None
-    node: str = ""
     args: str = ""
     kwargs: str = ""
     result: str = ""
@@ -90,145 +77,167 @@ class Task:
     root_id: str = ""
     """Empty if the task is its own root."""
     parent_id: str = ""
+    links: tuple[Link, ...] = ()
     attempts: list[Attempt] = field(default_factory=list)
-    """Oldest first. The last attempt decides `state` and `node`."""
-    uncertain: bool = False
-    """Whether the unfinished task may have moved on during a gap, has expired or is `GONE`."""
+    """Oldest first. They have no `links`, and only the start of their `error`."""
+    revoked: float = 0
+    """The time of its revoke in the result store, or 0."""
+    stored: str = ""
+    """The status of its stored result, if that knows more than the events. The next event clears it."""
+    doubt: Doubt = Doubt.NONE
+    """The next event clears it."""
 
-    def apply(self, event: Mapping[str, Any], at: float) -> Attempt | None:
-        """Merge an event of a type in `STATES`. Return the attempt that it concerns, if any."""
-        state = STATES[event["type"]]
-        if state == "PENDING":
-            self._announce(event, at)
-            return None
+    @property
+    def state(self) -> State:
+        """The state in every list, count, badge, button and command."""
+        if self.stored in states.READY_STATES:
+            return State(self.stored)
+        reported = self.reported
+        if reported in FINAL:
+            return reported
+        if self.revoked and reported not in HELD:
+            # A node that has just received the task may yet report that it runs.
+            is_certain = self.is_delayed or self.revoked < time.time() - REPORT_WINDOW
+            return State.REVOKED if is_certain else State.REVOKING
+        return State.UNKNOWN if self.doubt else reported
+
+    @property
+    def reported(self) -> State:
+        """The state that was last reported, which may no longer be true."""
+        if not self.attempts:
+            return State.PENDING if self.updated else _STORED.get(self.stored, State.STARTED)
+        last = self.attempts[-1].state
+        if self.resent and last is not State.RETRY and last not in HELD:
+            return State.PENDING
+        return last
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether its message is not yet due."""
+        return (self.due or 0) > time.time()
+
+    @property
+    def node(self) -> str:
+        """The node of the last attempt."""
+        return self.attempts[-1].node if self.attempts else ""
+
+    @property
+    def current_error(self) -> str:
+        """The latest error, unless the task has since succeeded or been sent again."""
+        return "" if self.state is State.SUCCESS or self.state is State.PENDING else self.error
+
+    def note_gap(self, until: float) -> None:
+        """Doubt the task if it may have moved on in a gap that ended at the time ``until``."""
+        if not self.doubt and max(self.updated, self.due or 0) < until and self.reported in UNFINISHED:
+            self.doubt = Doubt.GAP
+
+    def announce(self, event: Sent, *, is_trusted: bool = True) -> None:
+        """Note a new message, unless a node has already received that message or a later one.
+
+        A producer is not trusted: it cannot link tasks, or change what is recorded of a known task's call.
+        """
+        at, call, is_known = event.at, event.call, bool(self.updated)
+        # Without a time of sending, only the clocks tell a reused id from a late announcement.
+        published = call.sent or at - (0 if is_trusted else CLOCK_TOLERANCE)
+        if published <= max(self.resent, self.sent or 0):
+            return
+        if any(published <= (attempt.sent or self.updated) for attempt in self.attempts):
+            return
+        if not is_trusted:
+            at, published = min(at, time.time()), min(published, time.time())
+            due = call.due if (call.due or 0) < at + 2**DELAY_LEVELS else None
+            call = call._replace(due=due, parent_id=self.parent_id, root_id=self.root_id)
+            if is_known:
+                call = call._replace(name=self.name, args=self.args, kwargs=self.kwargs)
+        self._describe(call)
+        self.sent = published if call.sent else at
+        self.resent = published if is_known or is_trusted else 0
+        self.updated = max(self.updated, at)
+        self.stored, self.doubt = "", Doubt.NONE
+
+    def apply(self, event: Delivery) -> Attempt | None:
+        """Merge a node's event. Return the attempt that it concerns, if the attempt has a new state."""
         if not self.attempts and not self.resent:
             self.updated = 0  # only a producer has given a time
-        attempt = self._attempt(event, state)
-        if state == "RECEIVED":
-            attempt["received"] = at
-            self._describe(event)
-        elif state == "STARTED":
-            attempt["started"] = at
-            if self.sent:
-                attempt["waited"] = round(max(at - max(self.sent, self.due or 0), 0), 4)
-        else:
-            attempt["ended"] = at
-            self._end(attempt, event)
-        attempt["state"] = _outcome(attempt, event, state)
-        if len(self.attempts) > 1:
-            self._sort_attempts()
+        if event.call:
+            self._describe(event.call)
+        self.name = self.name or event.name
+        self.result = event.result or self.result
+        self.error = event.attempt.error or self.error
+        self.traceback = event.traceback or self.traceback
+        self.links = event.attempt.links or self.links
+        attempt = self._same_attempt(event.attempt)
+        is_new_state = not attempt or attempt.state is not event.attempt.state
+        attempt = _merged(attempt, event.attempt) if attempt else self._add(event.attempt)
+        self._complete(attempt)
         latest = self.attempts[-1]
-        if self.resent <= latest.get("sent", self.resent):
+        if self.resent <= (latest.sent or self.resent):
             self.resent = 0
-        self.state = "PENDING" if self.resent and latest["state"] != "RETRY" else latest["state"]
-        if self.state == "REPLACED":  # the id now belongs to the last step of the replacement
-            self.state = "PENDING"
-        self.node = latest["node"]
-        self.due = latest.get("due", self.due)
-        self.updated = max(self.updated, at)
+        if attempt is latest:
+            self.stored, self.doubt = "", Doubt.NONE
+            self.revoked = 0 if attempt.state in FINAL else self.revoked
+        self.due = latest.due or self.due
+        self.updated = max(self.updated, event.at)
+        return attempt if is_new_state else None
+
+    def _describe(self, call: Call) -> None:
+        self.name, self.args, self.kwargs = call.name, call.args, call.kwargs
+        self.due, self.expires = call.due, call.expires
+        self.queue = call.queue or self.queue
+        self.sent = call.sent or self.sent
+        if call.parent_id != self.id:  # a task sends its own retry or replacement
+            self.parent_id = call.parent_id
+        self.root_id = "" if call.root_id == self.id else call.root_id
+
+    def _same_attempt(self, reported: Attempt) -> Attempt | None:
+        if reported.state is State.RECEIVED:
+            return None
+        # A node can receive a retry before it reports the end of the previous attempt.
+        for attempt in reversed(self.attempts):
+            # Both the node that rejects a message and the notifier report its dead letter.
+            is_same_node = attempt.node == reported.node or (attempt.dead and reported.dead)
+            if is_same_node and reported.sent in {None, attempt.sent}:
+                return attempt
+        return None
+
+    def _add(self, attempt: Attempt) -> Attempt:
+        self.attempts.append(attempt)
+        if len(self.attempts) == 1:
+            return attempt
+        self.attempts.sort(key=lambda each: each.received or each.started or each.ended or 0)
+        del self.attempts[:-MAX_ATTEMPTS]
         return attempt
 
-    def _announce(self, event: Mapping[str, Any], at: float) -> None:
-        """Note a new message. Its announcement is late if a node has already received it, or a later one."""
-        published = number(event.get("published")) or at
-        if published > self.resent and all(
-            published > each.get("sent", self.updated) for each in self.attempts
-        ):
-            self._describe(event)
-            self.sent = self.resent = published
-            self.updated = max(self.updated, at)
-            if self.state != "RETRY":
-                self.state = "PENDING"
-
-    def _describe(self, event: Mapping[str, Any]) -> None:
-        self.name = text(event.get("name"))
-        self.queue = text(event.get("queue")) or self.queue
-        self.args = text(event.get("args"), _LONGEST_VALUE)
-        self.kwargs = text(event.get("kwargs"), _LONGEST_VALUE)
-        self.sent = number(event.get("published")) or self.sent
-        self.due = _time(event.get("eta"))
-        self.expires = _time(event.get("expires"))
-        if event.get("parent_id") != self.id:  # a task sends its own retry or replacement
-            self.parent_id = text(event.get("parent_id"))
-        self.root_id = "" if event.get("root_id") == self.id else text(event.get("root_id"))
-
-    def _attempt(self, event: Mapping[str, Any], state: str) -> Attempt:
-        node = "" if event.get("unsent") else text(event.get("hostname"))
-        published = number(event.get("published"))
-        if state != "RECEIVED":
-            # A node can receive a retry before it reports the end of the previous attempt.
-            for attempt in reversed(self.attempts):
-                if attempt["node"] == node and published in {None, attempt.get("sent")}:
-                    return attempt
-        self.attempts.append(
-            {"node": node, "state": state, "retries": int(number(event.get("retries")) or 0)}
-        )
-        if published:
-            self.attempts[-1]["sent"] = published
-        return self.attempts[-1]
-
-    def _end(self, attempt: Attempt, event: Mapping[str, Any]) -> None:
-        if "queue" in event:  # no node may have reported the arrival
-            self._describe(event)
-        self.name = self.name or text(event.get("name"))
-        self.result = text(event.get("result"), _LONGEST_VALUE) or self.result
-        runtime = number(event.get("runtime"))
-        if runtime is not None:
-            attempt["runtime"] = round(runtime, 6)
-        elif "started" in attempt:
-            attempt.setdefault("runtime", round(max(attempt["ended"] - attempt["started"], 0), 6))
-        if event.get("exception"):
-            self.error = without_arguments(text(event["exception"], _LONGEST_VALUE))
-            traceback = without_arguments(text(event.get("traceback"), _LONGEST_TRACEBACK))
-            self.traceback = traceback or self.traceback
-            attempt["error"] = self.error[:LONGEST_NAME]
-        if event.get("detail"):
-            attempt["detail"] = text(event["detail"], _LONGEST_VALUE)
-        if event.get("dead") or (event["type"] == "task-rejected" and not event.get("requeue")):
-            attempt["dead"] = True
-        if due := number(event.get("due")):
-            attempt["due"] = due
-
-    def _sort_attempts(self) -> None:
-        self.attempts.sort(key=lambda each: each.get("received") or each.get("started") or each["ended"])
+    def _complete(self, attempt: Attempt) -> None:
+        """Add what follows from the other events."""
+        attempt.links, attempt.error = (), attempt.error[:LONGEST_NAME]
+        if attempt.started and attempt.waited is None and self.sent:
+            attempt.waited = round(max(attempt.started - max(self.sent, self.due or 0), 0), 4)
+        if attempt.started and attempt.ended and attempt.runtime is None:
+            attempt.runtime = round(max(attempt.ended - attempt.started, 0), 6)
+        if len(self.attempts) == 1:
+            return
         # Clocks differ, so a retry can seem older than its cause. A replay counts its retries from 0 again.
-        while self.attempts[-1]["state"] == "RETRY":
-            retries = self.attempts[-1]["retries"]
-            causes = [each for each in self.attempts if each["retries"] == retries]
-            effects = [each for each in self.attempts if each["retries"] == retries + 1]
-            if len(effects) < len(causes):
+        while self.attempts[-1].state is State.RETRY:
+            retries = self.attempts[-1].retries
+            causes = [each for each in self.attempts if each.retries == retries and each.state is State.RETRY]
+            effects = [each for each in self.attempts if each.retries == retries + 1]
+            if len({each.sent or id(each) for each in effects}) < len(causes):
                 break
             self.attempts.remove(effects[-1])
             self.attempts.append(effects[-1])
-        del self.attempts[:-MAX_ATTEMPTS]
+        # The broker delivers a message again only after the node that had it is gone or cut off.
+        for index, earlier in enumerate(self.attempts):
+            later_messages = ((later.sent, later.retries) for later in self.attempts[index + 1 :])
+            if earlier.state in HELD and (earlier.sent, earlier.retries) in later_messages:
+                earlier.state = State.INTERRUPTED
 
 
-def _outcome(attempt: Attempt, event: Mapping[str, Any], state: str) -> str:
-    """Return the state of ``attempt`` after ``event``, whose type stands for ``state``."""
-    if event.get("requeue"):
-        return "REQUEUED"
-    if event.get("replaced"):
-        return "REPLACED"
-    if state == "REJECTED" and attempt["state"] == "FAILURE":
-        return "FAILURE"
-    return state
-
-
-def text(value: object, longest: int = LONGEST_NAME) -> str:
-    """Return the start of a string as valid Unicode, or "" for any other value."""
-    if not isinstance(value, str):
-        return ""
-    return value[:longest] if value.isascii() else value[:longest].encode(errors="replace").decode()
-
-
-def number(value: object) -> float | None:
-    """Return ``value`` if it is a plausible time, duration or count, and otherwise None."""
-    return value if isinstance(value, (float, int)) and 0 <= value < _LATEST else None
-
-
-def _time(value: object) -> float | None:
-    if isinstance(value, str):
-        with contextlib.suppress(ValueError, OverflowError):
-            moment = datetime.fromisoformat(value)
-            value = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-    return number(value)
+def _merged(attempt: Attempt, reported: Attempt) -> Attempt:
+    if attempt.dead:  # the first report is the node's own
+        reported.node = reported.error = ""
+    for name in _ATTEMPT_FIELDS:
+        value = getattr(reported, name)
+        if value or getattr(attempt, name) is None:
+            setattr(attempt, name, value)
+    return attempt

@@ -2,40 +2,49 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import sqlite3
 import time
 from collections import defaultdict
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.queues import DELAY_LEVELS
-from clusterkit.runtime.monitor.history import schema
-from clusterkit.runtime.monitor.history.tasks import STATES, Task, number, text
+from clusterkit.runtime.monitor.history import events as parsing
+from clusterkit.runtime.monitor.history import histogram, schema
+from clusterkit.runtime.monitor.history.events import Delivery, NodeEvent, Sent
+from clusterkit.runtime.monitor.history.tasks import Task
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from clusterkit.runtime.monitor.history.tasks import Attempt
+    from clusterkit.runtime.contract.attempts import Attempt
 
 Event = dict[str, Any]
 #: SQLite starts its write-ahead log again at 4 MB, unless a query still needs it.
 _LOG_BYTES: Final = 6 * 2**20
 #: Recent tasks whose row numbers stay in memory, because a lookup in the word index costs more.
 _MAX_NUMBERS: Final = 50_000
-_SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
-_ADD_TOTALS: Final = """
-INSERT INTO totals VALUES (:step, :time, :name, :queue, :SUCCESS, :FAILURE, :RETRY,
-    :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max,
-    :first_failure, :first_release, :last_failure)
-ON CONFLICT (step, time, name, queue) DO UPDATE SET
-    succeeded = succeeded + :SUCCESS, failed = failed + :FAILURE, retried = retried + :RETRY,
-    waits = waits + :waited, wait_sum = wait_sum + :waited_sum, wait_max = max(wait_max, :waited_max),
-    runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max),
-    first_release = iif(:first_failure < first_failure, :first_release, first_release),
-    first_failure = min(first_failure, :first_failure), last_failure = max(last_failure, :last_failure)
-"""
+_ADD_TOTALS: Final = f"""
+INSERT INTO totals VALUES (?{", ?" * 19}) ON CONFLICT (step, time, name, queue) DO UPDATE SET
+    succeeded = succeeded + excluded.succeeded, failed = failed + excluded.failed,
+    retried = retried + excluded.retried,
+    waits = waits + excluded.waits, wait_sum = wait_sum + excluded.wait_sum,
+    wait_max = max(wait_max, excluded.wait_max),
+    runs = runs + excluded.runs, run_sum = run_sum + excluded.run_sum,
+    run_max = max(run_max, excluded.run_max),
+    cpu_sum = coalesce(cpu_sum + excluded.cpu_sum, cpu_sum, excluded.cpu_sum),
+    memory_sum = coalesce(memory_sum + excluded.memory_sum, memory_sum, excluded.memory_sum),
+    first_release = iif(excluded.first_failure < first_failure, excluded.first_release, first_release),
+    first_failure = min(first_failure, excluded.first_failure),
+    last_failure = max(last_failure, excluded.last_failure),
+    wait_histogram = add_histograms(wait_histogram, excluded.wait_histogram),
+    run_histogram = add_histograms(run_histogram, excluded.run_histogram)
+"""  # noqa: S608 - constants
+_COUNTED: Final = frozenset({State.SUCCESS, State.FAILURE, State.RETRY})
 
 
 class Writer:
@@ -47,12 +56,13 @@ class Writer:
 
     def __init__(self, path: Path, *, arguments: bool = True, silent_queues: Collection[str] = ()) -> None:
         self._silent_queues = silent_queues
-        self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
+        self._arguments = arguments
         self._numbers: dict[str, int] = {}
         self._releases: dict[str, str] = {}
         #: A node's name in the inventory -> the releases that its processes have run since its last start.
         self._node_releases: dict[str, set[str]] = defaultdict(set)
         self.database = sqlite3.connect(path)
+        self.database.create_function("add_histograms", 2, histogram.add)
         try:
             schema.check_version(self.database)
             # FULL flushes each commit, because the recorder then acknowledges the events.
@@ -65,39 +75,46 @@ class Writer:
             self.database.close()
             raise
 
+    @contextlib.contextmanager
+    def revising(self, ids: Iterable[str]) -> Iterator[list[Task]]:
+        """Yield those of the tasks that the history has, and commit the block's changes to them."""
+        with self.database:
+            self.database.execute("BEGIN IMMEDIATE")
+            batch = _Batch(self.database, self._numbers)
+            yield [task for task in map(batch.find, dict.fromkeys(ids)) if task]
+            batch.save()
+
     def record(self, events: Iterable[Event], announced: Iterable[Event] = ()) -> None:
         """Merge the workers' ``events``, and those that producers ``announced``.
 
-        Producers are not trusted: only their `task-sent` counts, and only for an id that is not yet known.
+        Producers are not trusted: only their `task-sent` counts, as far as `Task.announce` allows.
         """
         now = time.time()
         batch = _Batch(self.database, self._numbers)
-        for event in filter(self._is_wanted, announced):
-            if event.get("type") == "task-sent" and (task_id := text(event.get("uuid"))):
-                task = batch.task(task_id)
-                if not task.updated:
-                    _announce(task, event | self._hidden, now)
-        for event in filter(self._is_wanted, events):
-            kind = text(event.get("type"))
-            at = number(event.get("timestamp")) or now
-            if kind in STATES and (task_id := text(event.get("uuid"))):
-                task = batch.task(task_id)
-                attempt = task.apply(event | self._hidden if self._hidden else event, at)
-                if attempt and not event.get("unsent"):  # the later steps of a failed workflow never ran
-                    if release := self._releases.get(attempt["node"]):
-                        attempt.setdefault("release", release)
-                    batch.count(kind, at, task, attempt)
-            elif kind == "worker-offline":
-                self._releases.pop(text(event.get("hostname")), None)
-            elif release := text(event.get("release")):
-                self._note_release(text(event.get("hostname")), release, at, is_start=kind == "worker-online")
+        for fields in events:
+            event = parsing.parse(fields, now, arguments=self._arguments)
+            if isinstance(event, Delivery):
+                task = batch.task(event.task_id)
+                if attempt := task.apply(event):
+                    attempt.release = attempt.release or self._releases.get(attempt.node, "")
+                    if not event.is_unsent:
+                        batch.count(event.at, task, attempt)
+            elif isinstance(event, NodeEvent):
+                self._note_release(event)
+            elif event and event.call.queue not in self._silent_queues:
+                batch.task(event.task_id).announce(event)
+        for fields in announced:
+            event = parsing.parse(fields, now, arguments=self._arguments)
+            if isinstance(event, Sent) and event.call.queue not in self._silent_queues:
+                batch.task(event.task_id).announce(event, is_trusted=False)
         batch.save()
 
-    def _is_wanted(self, event: Event) -> bool:
-        return event.get("type") != "task-sent" or text(event.get("queue")) not in self._silent_queues
-
-    def _note_release(self, node: str, release: str, at: float, *, is_start: bool) -> None:
-        if self._releases.get(node) == release:
+    def _note_release(self, event: NodeEvent) -> None:
+        node, release, at, is_start = event.node, event.release, event.at, event.kind == "worker-online"
+        if event.kind == "worker-offline":
+            self._releases.pop(node, None)
+            return
+        if not release or self._releases.get(node) == release:
             return
         self._releases[node] = release
         earlier = self._node_releases[logical(node)]
@@ -108,7 +125,7 @@ class Writer:
         earlier.add(release)
         known = [name for (name,) in self.database.execute("SELECT name FROM releases ORDER BY rowid")]
         if release not in known or (is_start and release != known[-1]):
-            # A negative time means that the release was already running. 1.0.0rc2 ignores such a row.
+            # A negative time means that the release was already running.
             self.database.execute("INSERT INTO releases VALUES (?, ?)", (at if is_start else -at, release))
 
     def add_gap(self, since: float, until: float, reason: str) -> None:
@@ -121,13 +138,28 @@ class Writer:
         )
 
 
-def _announce(task: Task, event: Event, now: float) -> None:
-    """Apply a producer's `task-sent`, without links to other tasks, or a longer delay than the broker's."""
-    task.apply(event, min(number(event.get("timestamp")) or now, now))
-    task.resent = 0
-    task.parent_id = task.root_id = ""
-    if task.due and task.due > now + 2**DELAY_LEVELS:
-        task.due = None
+@dataclass
+class _Totals:
+    """What a batch adds to a row of `totals`."""
+
+    outcomes: dict[State, int] = field(default_factory=lambda: dict.fromkeys(_COUNTED, 0))
+    waits: list[float] = field(default_factory=list)
+    runs: list[float] = field(default_factory=list)
+    cpu: float | None = None
+    memory: float | None = None
+    failures: list[tuple[float, str]] = field(default_factory=list)
+    """The time and the release of each."""
+
+    def values(self) -> tuple[object, ...]:
+        return (
+            *(self.outcomes[state] for state in (State.SUCCESS, State.FAILURE, State.RETRY)),
+            *(len(self.waits), sum(self.waits), max(self.waits, default=0)),
+            *(len(self.runs), sum(self.runs), max(self.runs, default=0)),
+            *(self.cpu, self.memory),
+            *min(self.failures, default=(math.inf, "")),
+            max(self.failures, default=(0, ""))[0],
+            *(histogram.of(self.waits), histogram.of(self.runs)),
+        )
 
 
 class _Batch:
@@ -138,55 +170,61 @@ class _Batch:
             numbers.clear()
         self._numbers = numbers
         self._database = database
-        self._tasks: dict[str, Task] = {}
-        #: The row number, the task, and its indexed text before this batch.
-        self._rows: list[tuple[int, Task, str]] = []
+        self._rows = schema.Rows(database)
+        #: An id -> the row number, the task, and its texts in `schema.INDEXES` before this batch.
+        self._tasks: dict[str, tuple[int, Task, Sequence[str]]] = {}
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
-        self._totals: dict[tuple[int, str, str], dict[str, Any]] = defaultdict(
-            lambda: defaultdict(int, first_failure=math.inf, first_release="")
-        )
+        self._totals: dict[tuple[int, str, str], _Totals] = defaultdict(_Totals)
+
+    def find(self, task_id: str) -> Task | None:
+        if task_id not in self._tasks:
+            row = self._rows.find(task_id, self._numbers.get(task_id))
+            if not row:
+                return None
+            task = self._rows.from_row(row)
+            self._tasks[task_id] = (row[0], task, (schema.words(task), schema.steps(task)))
+            self._numbers[task_id] = row[0]
+        return self._tasks[task_id][1]
 
     def task(self, task_id: str) -> Task:
-        if task_id not in self._tasks:
-            if row := schema.find(self._database, task_id, self._numbers.get(task_id)):
-                task = schema.from_row(row)
-                self._rows.append((row[0], task, schema.words(task)))
-            else:
-                task = Task(task_id)
-                self._last_number += 1
-                self._rows.append((self._last_number, task, ""))
-            self._tasks[task_id] = task
-            self._numbers[task_id] = self._rows[-1][0]
-        return self._tasks[task_id]
+        """Return the task with this id, which may be new."""
+        if task := self.find(task_id):
+            return task
+        self._last_number = self._numbers[task_id] = self._last_number + 1
+        task = Task(task_id)
+        self._tasks[task_id] = (self._last_number, task, ("", ""))
+        return task
 
-    def count(self, kind: str, at: float, task: Task, attempt: Attempt) -> None:
-        state = STATES[kind]
-        if state not in {"STARTED", "SUCCESS", "FAILURE", "RETRY"}:
+    def count(self, at: float, task: Task, attempt: Attempt) -> None:
+        """Add an attempt that has just started or ended to the totals."""
+        state = attempt.state
+        if state is not State.STARTED and state not in _COUNTED:
             return
         totals = self._totals[int(at - at % schema.MINUTE), task.name, task.queue]
-        totals[state] += 1
-        if state == "FAILURE":
-            totals["last_failure"] = max(totals["last_failure"], at)
-            if at < totals["first_failure"]:
-                totals.update(first_failure=at, first_release=attempt.get("release", ""))
-        measure = "waited" if state == "STARTED" else "runtime"
-        if (seconds := attempt.get(measure)) is not None:
-            totals[measure] += 1
-            totals[f"{measure}_sum"] += seconds
-            totals[f"{measure}_max"] = max(totals[f"{measure}_max"], seconds)
+        if state is State.STARTED:
+            if attempt.waited is not None:
+                totals.waits.append(attempt.waited)
+            return
+        totals.outcomes[state] += 1
+        if state is State.FAILURE:
+            totals.failures.append((at, attempt.release))
+        if attempt.runtime is not None:
+            totals.runs.append(attempt.runtime)
+        if attempt.cpu is not None:
+            totals.cpu = (totals.cpu or 0) + attempt.cpu
+        if attempt.memory is not None:
+            totals.memory = (totals.memory or 0.0) + attempt.memory  # an integer could overflow
 
     def save(self) -> None:
-        self._rows.sort()  # FTS5 starts a new segment whenever a row number is lower than the last
-        self._database.executemany(_SAVE, [(row, *schema.to_row(task)) for row, task, _ in self._rows])
-        entries: list[tuple[str | None, int, str]] = []
-        for row, task, old_words in self._rows:
-            words = schema.words(task)
-            if words != old_words:
-                if old_words:
-                    entries.append(("delete", row, old_words))
-                entries.append((None, row, words))
-        self._database.executemany(schema.INDEX, entries)
+        """Write every task that this batch has returned, and the totals."""
+        tasks = sorted(self._tasks.values())
+        self._database.executemany(
+            schema.SAVE, [self._rows.to_row(number, task) for number, task, _ in tasks]
+        )
+        for position, (index, text_of) in enumerate(schema.INDEXES.items()):
+            changes = ((number, texts[position], text_of(task)) for number, task, texts in tasks)
+            schema.reindex(self._database, index, changes)
         for (minute, name, queue), totals in self._totals.items():
+            values = totals.values()
             for step in (schema.MINUTE, schema.HOUR):
-                totals.update(step=step, time=minute - minute % step, name=name, queue=queue)
-                self._database.execute(_ADD_TOTALS, totals)
+                self._database.execute(_ADD_TOTALS, (step, minute - minute % step, name, queue, *values))

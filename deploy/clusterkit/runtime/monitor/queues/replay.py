@@ -28,7 +28,7 @@ from clusterkit.runtime.contract.headers import (
     extended,
 )
 from clusterkit.runtime.contract.x_death import identity
-from clusterkit.runtime.core.store import history, rejections, settled
+from clusterkit.runtime.core.store import rejections, settled
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
@@ -198,8 +198,6 @@ class Results:
         self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))
-        if dead.id and SENT in headers:
-            self._call(partial(history.mark_resent, self._store, *call))
         return True
 
     def _call(self, request: Callable[[], Any]) -> Any:

@@ -32,6 +32,7 @@ logger = get_logger(__name__)
 
 #: Timeout in seconds for each result store server. The main process is blocked meanwhile.
 _TIMEOUT: Final = 1.0
+_STARTED: Final = time.time()
 
 
 class _Consumer(Connected, PoolOwner, Protocol): ...
@@ -125,6 +126,7 @@ class Reporter:
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
             clock_ahead=self._check_clock(),
+            started=_STARTED,
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         return replace(report, standstill=self._watch.measure(of_all_names))

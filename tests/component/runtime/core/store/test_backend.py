@@ -571,7 +571,7 @@ def test_caller_gets_revoked_once_no_node_runs_the_task(
         target=lambda: outcomes.append(waits.get(timeout=300, propagate=False)), daemon=True
     )
     waiting.start()
-    monkeypatch.setattr(revokes, "_REPORT_WINDOW", -60.0)  # the time for a node to report the task has passed
+    monkeypatch.setattr(revokes, "REPORT_WINDOW", -60.0)  # the time for a node to report the task has passed
     waiting.join(timeout=300)
     assert (waits.state, [type(outcome) for outcome in outcomes]) == ("REVOKED", [TaskRevokedError])
     assert [result.state for result in (runs, started)] == ["PENDING", "STARTED"]

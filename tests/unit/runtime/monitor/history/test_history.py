@@ -12,16 +12,18 @@ from typing import Any
 
 import pytest
 
-from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.contract.attempts import EVENTS
+from clusterkit.runtime.monitor.history import events as parsing
 from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import Filter, History, Totals
-from clusterkit.runtime.monitor.history.tasks import STATES, Task
+from clusterkit.runtime.monitor.history.tasks import Task
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 from tests.support.inputs.task_events import event, record, run
 
 THEN = time.time() // 3600 * 3600 - 3600
 DAY = 86_400
 MIB = 2**20
+KINDS = ("task-sent", *EVENTS)
 LATER = THEN + 365 * DAY
 
 
@@ -85,16 +87,24 @@ def test_the_state_does_not_depend_on_the_order_of_the_senders(life: str) -> Non
     for events in interleavings([sent(1), *streams]):
         task = Task("a")
         for each in events:
-            task.apply(each, each["timestamp"])
+            parsed = parsing.parse(each, THEN)
+            if isinstance(parsed, parsing.Sent):
+                task.announce(parsed)
+            elif isinstance(parsed, parsing.Delivery):
+                task.apply(parsed)
         assert task.state == state, events
 
 
-def test_a_producer_can_only_announce_a_new_task(path: Path) -> None:
-    history = record(path, run("done", THEN), [event("sent", "waits", name="shop.pay")])
-    before = history.search(Filter())
-    forged = [event("", task.id, type=kind, name="forged") for task in before for kind in STATES]
+def test_a_producer_can_only_announce_a_message(path: Path) -> None:
+    history = record(path, run("done", THEN))
+    (before,) = history.search(Filter())
+    forged = [
+        event("", "done", type=kind, name="forged", args="forged", exception="forged") for kind in KINDS
+    ]
     record(path, announced=[*forged, event("failed", "new"), {"type": "worker-online", "release": "forged"}])
-    assert history.search(Filter()) == before
+    (task,) = history.search(Filter())
+    assert (task.state, task.attempts) == ("PENDING", before.attempts)
+    assert "forged" not in str(task)
     assert not history.releases()
 
 
@@ -127,7 +137,7 @@ def test_a_worker_corrects_what_a_producer_has_announced(path: Path) -> None:
 def test_fields_of_any_type_are_harmless(path: Path) -> None:
     fields = {*itertools.chain(*run("a", THEN)), "eta", "expires", "retries", "exception", "parent_id"}
     values: list[object] = [None, [], {}, -1, 10**30, float("nan"), "\ud800\0", "0001-01-01T00:00+10:00"]
-    cases = enumerate(itertools.product(STATES, fields, values))
+    cases = enumerate(itertools.product(KINDS, fields, values))
     events = [event("", str(index), type=kind) | {field: value} for index, (kind, field, value) in cases]
     history = record(path, [*events, *run("last", THEN)], events)
     assert "last" in {task.id for task in history.search(Filter(), limit=-1)}
@@ -173,7 +183,7 @@ def test_totals_add_up_across_transactions(path: Path) -> None:
         (0, 0),
         (0, 1),
     ]
-    assert history.series(THEN, THEN + 180, 3600) == {THEN: Totals(1, 1, 0, 1, 1, 2, 2)}
+    assert history.series(THEN, THEN + 180, 3600) == {THEN: Totals(1, 1, 0, 1, 1, 2, 2, 4)}
 
 
 def test_marks_a_release_and_a_rollback_once_each(path: Path) -> None:
@@ -210,22 +220,7 @@ def test_tells_a_start_a_first_heartbeat_and_a_rollback_apart(path: Path, events
 def test_a_task_that_may_have_moved_on_in_a_gap_is_uncertain(path: Path) -> None:
     events = [*run("done", THEN), *run("ran", THEN)[:2], *run("runs", THEN + 99)[:2]]
     history = record(path, events, [event("sent", "later", THEN, eta=LATER)], [(THEN + 9, THEN + 60, "")])
-    assert [task.id for task in history.search(Filter()) if task.uncertain] == ["ran"]
-
-
-def test_a_task_whose_queue_was_empty_is_not_waiting(path: Path) -> None:
-    announced = [
-        event("sent", "purged", THEN, queue="io"),
-        event("sent", "elsewhere", THEN, queue="cpu"),
-        event("sent", "later", THEN, queue="io", eta=LATER),
-        event("sent", "new", queue="io"),
-    ]
-    history = record(path, announced=announced)
-    with closing(Writer(path).database) as database:
-        Pruner(database).mark_gone(["io"], THEN + 1)
-    assert ids(history, state="WAITING") == ["new", "elsewhere"]
-    assert [task.id for task in history.search(Filter()) if task.uncertain] == ["purged"]
-    assert ids(record(path, run("purged", THEN)), state="SUCCESS") == ["purged"]
+    assert [task.id for task in history.search(Filter()) if task.state == "UNKNOWN"] == ["ran"]
 
 
 def test_stores_no_arguments_or_results_if_they_are_turned_off(path: Path) -> None:
@@ -252,7 +247,7 @@ def test_the_size_limit_spares_unfinished_tasks_unless_they_would_crowd_out_the_
     events = [each for n in range(2_500) for each in run(f"done-{n}", THEN + n, args="x" * 1_900)]
     history = record(path, events, announced)
     with closing(Writer(path).database) as database:
-        assert Pruner(database).by_size(24 * MIB)
+        assert Pruner(database).by_size(21 * MIB)
     assert (history.task("later-0") is not None) == is_spared
     assert history.task(f"later-{delayed - 1}")
     oldest = history.search(Filter(state="SUCCESS"), limit=-1)[-1]
@@ -296,7 +291,7 @@ def traffic(path: Path, numbers: range, failing: int) -> History:
                     for n in range(start, start + 500)
                     for each in run(f"task-{n}", THEN + n / 10, error="Boom()" if n % 100 < failing else "")
                 )
-            pruner.by_size(18 * MIB)
+            pruner.by_size(17 * MIB + MIB // 3)
     return History(path)
 
 
@@ -333,7 +328,7 @@ def test_deleting_successes_does_not_read_the_failures_that_stay(path: Path) -> 
             counter = itertools.count()
             pruner._next_rows(32 * MIB)
             database.set_progress_handler(lambda: next(counter) < 0, 100)
-            assert {schema.from_row(row).state for row in pruner._next_rows(32 * MIB)} == {"SUCCESS"}
+            assert {row[1] for row in pruner._next_rows(32 * MIB)} == {0}, "they are successes"
         return next(counter)
 
     assert instructions(failures=5_000) <= instructions(failures=0) + 1

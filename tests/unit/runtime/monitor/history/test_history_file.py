@@ -14,6 +14,7 @@ from typing import Any
 import kombu
 import pytest
 
+from clusterkit.runtime.contract.attempts import Link
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.recorder import Recorder
@@ -21,7 +22,7 @@ from clusterkit.runtime.monitor.history.tasks import Task
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.inputs.task_events import record, run
 
-OLD = "history.old.sqlite3"
+OLD = "history.old.db"
 
 
 @pytest.fixture
@@ -43,25 +44,29 @@ def start_recorder(path: Path) -> list[str]:
 
 
 def test_a_change_of_the_schema_needs_a_new_version() -> None:
-    indexed = schema.words(
-        Task("id", "name", args="args", kwargs="kwargs", error="error", parent_id="parent")
-    )
-    assert (schema.VERSION, zlib.crc32(f"{schema.TABLES}{indexed}".encode())) == (1, 621_103_044)
+    links = (Link("chord", "header", position=0), Link("task", "body"))
+    task = Task("id", "name", args="args", kwargs="kwargs", error="error", parent_id="parent", links=links)
+    layout = f"{schema.TABLES}{' '.join(schema.STATES)}{schema.words(task)}{schema.steps(task)}"
+    assert (schema.VERSION, zlib.crc32(layout.encode())) == (2, 762_313_694)
 
 
-def test_keeps_the_file_of_rc2_which_has_no_version(path: Path) -> None:
-    sql(path, "PRAGMA user_version = 0")
-    assert History(path).task("first")
-    assert not start_recorder(path)
-    assert History(path).task("first")
-    assert sql(path, "PRAGMA user_version") == [(schema.VERSION,)]
+def test_leaves_the_file_of_rc2_for_a_rollback_until_it_expires(tmp_path: Path) -> None:
+    path, former = tmp_path / schema.FILE, tmp_path / "history.sqlite3"
+    sql(former, "CREATE TABLE tasks (number INTEGER PRIMARY KEY, id)")
+    content = former.read_bytes()
+    for _ in range(2):
+        assert start_recorder(path) == ["the history of 1.0.0rc2 has another format, and was not converted"]
+    assert record(path, run("new", time.time())).task("new")
+    assert former.read_bytes() == content
+    assert path.with_suffix(".queue") == former.with_suffix(".queue"), "both versions read the same queue"
+    os.utime(former, (0, time.time() - 8 * 86_400))
+    start_recorder(path)
+    assert not former.exists()
 
 
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [("PRAGMA user_version = 99", "schema version 99"), ("ALTER TABLE tasks ADD later", "other columns")],
-)
-def test_sets_aside_a_file_of_another_version(path: Path, change: str, reason: str) -> None:
+@pytest.mark.parametrize("version", [0, 99])
+def test_sets_aside_a_file_of_another_version(path: Path, version: int) -> None:
+    change, reason = f"PRAGMA user_version = {version}", f"schema version {version}"
     with contextlib.closing(sqlite3.connect(path)) as database:  # while it is open, the change is in the log
         database.execute(change)
         with pytest.raises(HistoryError, match=reason):
@@ -80,7 +85,7 @@ def test_keeps_only_the_latest_damaged_file(path: Path) -> None:
         with pytest.raises(HistoryError):
             History(path).task("first")
         assert start_recorder(path) == ["the history's file was damaged"]
-    assert [file.read_bytes() for file in path.parent.glob("*old*3")] == [b"later" * 1_000]
+    assert [file.read_bytes() for file in path.parent.glob("*old.db")] == [b"later" * 1_000]
 
 
 def test_a_failed_start_does_not_set_the_new_file_aside(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,7 +83,7 @@ def monitor(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(inbox, "MAX_BYTES", 240_000)
     with transport.connected(live.model) as connection, connection.channel() as channel:
         broker = kombu.Connection(live.file("flower").broker_url)
-        monitor = Monitor(broker, channel, History(tmp_path / "history.sqlite3"))
+        monitor = Monitor(broker, channel, History(tmp_path / "history.db"))
         with monitor.recording():
             monitor.run_tasks(5)
         yield monitor
@@ -143,7 +143,7 @@ def test_keeps_the_events_that_a_full_disk_refused(monitor: Monitor, monkeypatch
 
 def test_a_history_that_is_far_behind_is_a_problem(tmp_path: Path) -> None:
     thread = recorder.Recorder(
-        kombu.Connection(), tmp_path / "history.sqlite3", days=7, max_mib=32, reserve_mib=0, arguments=True
+        kombu.Connection(), tmp_path / "history.db", days=7, max_mib=32, reserve_mib=0, arguments=True
     )
     assert thread.problem() == ""
     thread._until -= 7_200
@@ -168,7 +168,7 @@ def test_replaces_a_damaged_file(monitor: Monitor, intact: int) -> None:
         monitor.run_tasks(0)
     assert monitor.history.task("new")
     assert [gap.reason for gap in monitor.history.gaps()] == ["the history's file was damaged"]
-    assert path.with_name("history.old.sqlite3").read_bytes().endswith(damaged[-100:])
+    assert path.with_name("history.old.db").read_bytes().endswith(damaged[-100:])
 
 
 def test_records_again_after_a_rollback(monitor: Monitor) -> None:
@@ -195,7 +195,7 @@ def test_moves_to_another_node_while_that_of_its_queue_is_down(tmp_path: Path) -
         broker = kombu.Connection(
             servers.settings("shop")["broker_url"], ssl={"ca_certs": str(servers.ca_file)}
         )
-        monitor = Monitor(broker, None, History(tmp_path / "history.sqlite3"))
+        monitor = Monitor(broker, None, History(tmp_path / "history.db"))
 
         def run_task() -> None:
             monitor.catch_up()
