@@ -96,6 +96,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--work", action="append", choices=everyday.WORK, help="a workload of everyday")
     parser.add_argument("--against", type=Path, help="another checkout of the kit, to measure too")
+    parser.add_argument("--no-stock", action="store_true", help="leave stock Celery out of everyday")
     parser.add_argument("--port-base", type=int, default=22_000, help="the first of 2,000 free ports")
     parser.add_argument(
         "--repeats", type=int, help="paired runs per system [5; replicas: 3; everyday, startup, history: 1]"
@@ -113,8 +114,10 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     if separate and (len(options.bench) > 1 or options.write):
         parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
     _check_sizing(parser, options)
-    if (options.work and separate != everyday.NAME) or (options.against and not separate):
-        parser.error("WORK and AGAINST need BENCH=everyday; startup and history take AGAINST too")
+    if ((options.work or options.no_stock) and separate != everyday.NAME) or (
+        options.against and not separate
+    ):
+        parser.error("WORK, NOSTOCK and AGAINST need BENCH=everyday; startup and history take AGAINST too")
     if options.against:
         options.against = options.against.resolve()
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
@@ -173,6 +176,7 @@ def run_everyday(options: argparse.Namespace, console: Console, errors: Console)
             repeats=1 if options.quick else options.repeats,
             port_base=options.port_base,
             quick=options.quick,
+            stock=not options.no_stock,
         ):
             results.append(result)
             found["results"].append(asdict(result))

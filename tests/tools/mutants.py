@@ -35,10 +35,11 @@ MUTMUT = "mutmut==3.10.0"
 #: Module -> its functions and methods that acknowledge, requeue, republish, remove or skip a message.
 TARGETS = {
     "runtime/worker/settle/republish": "copy_of _through_app publish move _acknowledge _requeue to_queue",
-    "runtime/worker/settle/failed_tasks": "_keeping release is_requeued resend _acknowledge _give_up _store",
+    "runtime/worker/settle/failed_tasks": "is_wanted is_requeued resend _acknowledge _give_up _store",
+    "runtime/worker/settle/ending": "end acknowledge release reject",
     "runtime/worker/settle/deferral": "defer seconds_left",
     "runtime/worker/settle/requeue": "requeue",
-    "runtime/worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge revoked",
+    "runtime/worker/lifecycle": "defer_ack _abandon _requeue _dead_letter revoked",
     "runtime/worker/wrappers": "_contain_errors _skip_revoked _skip_duplicates",
     "runtime/worker/execute/error_boundary": "should_requeue abandon",
     "runtime/compat/worker/request": "send_ack send_reject _success_was_stored maybe_expire",

@@ -76,6 +76,7 @@ def measure(  # noqa: PLR0913
     repeats: int,
     port_base: int,
     quick: bool,
+    stock: bool = True,
 ) -> Iterator[Result]:
     """Run each workload ``repeats`` times on every system, and reverse the systems' order in each round.
 
@@ -85,7 +86,7 @@ def measure(  # noqa: PLR0913
     rows = WORK["django"].count if "django" in names else 0
     with (
         tempfile.TemporaryDirectory(prefix="everyday-") as folder,
-        systems.started(Path(folder), against, port_base, rows) as running,
+        systems.started(Path(folder), against, port_base, rows, stock=stock) as running,
     ):
         for turn in range(repeats):
             for name in names:

@@ -79,7 +79,9 @@ class _Shared:
 
 
 @contextlib.contextmanager
-def started(folder: Path, against: Path | None, port_base: int, rows: int) -> Iterator[list[System]]:
+def started(
+    folder: Path, against: Path | None, port_base: int, rows: int, *, stock: bool = True
+) -> Iterator[list[System]]:
     """Run all systems for the duration of the block. With ``rows``, they have a database with that many."""
     shutil.copytree(_APP, folder / "app", ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "runs").touch()
@@ -95,7 +97,7 @@ def started(folder: Path, against: Path | None, port_base: int, rows: int) -> It
         with ThreadPoolExecutor() as threads:
             list(threads.map(_clusterkit, checkouts.values(), inventories, ["up"] * len(inventories)))
         kit, *others = (_deployed(name, checkout, shared) for name, checkout in checkouts.items())
-        yield [kit, stack.enter_context(_stock(kit, shared)), *others]
+        yield [kit, *([stack.enter_context(_stock(kit, shared))] if stock else []), *others]
 
 
 @contextlib.contextmanager

@@ -255,7 +255,7 @@ WORKLOAD: dict[str, tuple[int, dict[str, Any]]] = {
 #: Times, process ids, job numbers and the names of the run and its node.
 VARYING = re.compile(
     r"\d+\.\d+(e-\d+)?|(?<=Job: )\d+|run-\w+|default\.[yz]|(?<=gen)\d+|[0-9a-f-]{36}"
-    r"|(?<=Pool process )\d+|(?<=memory size )[^.]+"
+    r"|(?<=Pool process )\d+|(?<=memory size )[^.]+|(?<=memory\": )\d+|\de-\d+"
 )
 
 

@@ -16,20 +16,24 @@ from typing import Any
 from celery import Celery
 from celery.app import trace
 from celery.concurrency import get_implementation
-from celery.exceptions import Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry
 
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime.compat.results.ignored_results import REPLACED
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.contract.headers import ORIGIN
+from clusterkit.runtime.contract.attempts import Attempt
+from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.worker.consumer import Consumer
-from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.execute import batches, runs
 from tests.support.fakes import amqpsocket
 from tests.support.fakes.workernode import Node
 from tests.support.inputs.malformed_messages import Fuzzed
 
 TIMEOUT = 60
+#: The bytes that the action "work" allocates.
+BALLAST = 50 * 2**20
 #: Task name -> its options. All tasks run `step`.
 TASKS: dict[str, dict[str, Any]] = {
     **{name: {} for name in ("short", "long", "new", "gate")},
@@ -56,14 +60,20 @@ def step(folder: str, name: str, action: str) -> None:
             time.sleep(TIMEOUT)
     if action == "die":
         os.kill(os.getpid(), signal.SIGKILL)
-    if action == "reject":
-        raise Reject("no")
-    if action == "fail":
-        raise LookupError("no row")
-    if action == "retry":
-        raise Retry(exc=LookupError("no row"), when=5)
-    if action == "unpicklable":
-        raise Reject(KeywordError(status=503), requeue=True)
+    if action == "work":
+        until, _ballast = time.thread_time() + 0.05, b"x" * BALLAST
+        while time.thread_time() < until:
+            pass
+    errors = {
+        "reject": Reject("no"),
+        "fail": LookupError("no row"),
+        "retry": Retry(exc=LookupError("no row"), when=5),
+        "unpicklable": Reject(KeywordError(status=503), requeue=True),
+        "ignore": Ignore(),
+        "replace": Ignore(REPLACED),
+    }
+    if action in errors:
+        raise errors[action]
 
 
 class Worker(Node):
@@ -86,7 +96,8 @@ class Worker(Node):
         apply = self.consumer.boundary.apply_unguarded
 
         def record(target: Any, args: Any, *more: Any, **options: Any) -> Any:
-            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [*args[1:2]])
+            own = args[2:3] if target is runs.in_pool_process else args[1:2]
+            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [*own])
             return apply(target, args, *more, **options)
 
         self.consumer.boundary.apply_unguarded = record
@@ -111,8 +122,8 @@ class Worker(Node):
         headers: dict[str, Any] = {"task": task, "id": name}
         if name.startswith("member"):
             headers |= {"group": "group", "group_index": 0}
-        if name.startswith("replayed"):
-            headers[ORIGIN] = 0.0
+        if name.startswith("periodic"):
+            headers[ENTRY] = "nightly"
         if action == "own limit":
             headers["timelimit"] = [50, None]
         return Fuzzed(headers, json.dumps([[str(self.folder), name, action], {}, {}]).encode())
@@ -137,6 +148,23 @@ class Worker(Node):
 
             yield deliver
             self.run_for(0.01)  # send the last acknowledgements
+
+    def record_events(self) -> None:
+        """Turn on task events, and keep them for `attempts`."""
+        events = BufferedDispatcher(
+            self.app.connection_for_write(), self.consumer.hostname, app=self.app, buffer_group=["task"]
+        )
+        self._cleanup.callback(events.connection.release)
+        self.consumer.event_dispatcher = events
+        self.consumer.update_strategies()
+
+    def attempts(self, name: str) -> list[Attempt]:
+        """Return the ended attempts of the task ``name`` in the unsent events."""
+        entries = self.consumer.event_dispatcher.task_events
+        texts = [entry if isinstance(entry, str) else json.dumps(entry) for entry in entries]
+        events = [event for event in json.loads(f"[{','.join(texts)}]") if event["uuid"] == name]
+        reported = (Attempt.from_event(event, event["timestamp"]) for event in events)
+        return [attempt for attempt in reported if attempt and attempt.ended]
 
     def occupy(self, names: str = "gate") -> None:
         """Block one process for each of ``names``, so that later messages wait."""

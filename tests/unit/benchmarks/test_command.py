@@ -22,7 +22,7 @@ from tests.benchmarks.processes import MeasureError
         (["soak", "drain"], "BENCH=soak and BENCH=replicas run alone"),
         (["replicas", "--quick", "--write"], "either QUICK or WRITE"),
         (["soak", "--repeats", "2"], "takes no REPEATS"),
-        (["drain", "--work", "chord"], "WORK and AGAINST need BENCH=everyday"),
+        (["drain", "--work", "chord"], "WORK, NOSTOCK and AGAINST need BENCH=everyday"),
         (["everyday", "--against", "/"], "AGAINST has to be another checkout of the kit, not /"),
     ],
 )

@@ -10,7 +10,7 @@ from celery import Celery, _state, signals
 from flower.events import Events
 
 from clusterkit.runtime.compat import registry
-from clusterkit.runtime.core.store import history
+from clusterkit.runtime.core.store import periodic_runs
 
 
 @pytest.mark.parametrize("turn", [1, 2])
@@ -26,7 +26,7 @@ def test_a_test_sees_none_of_the_changes_of_the_one_before(
             "shared task": "leaky" in Celery(set_as_current=False).tasks,
             "signal": signals.beat_embedded_init.has_listeners("leaky"),
             "patch": Events.run.__module__.startswith("clusterkit."),
-            "global variable": [("leaky", "", "")] in history.pending,
+            "global variable": "leaky" in dict(periodic_runs.pending),
         }
 
     assert [name for name, found in leaked().items() if found] == []
@@ -35,5 +35,5 @@ def test_a_test_sees_none_of_the_changes_of_the_one_before(
     Celery("leaky").task(leaked, name="leaky")
     signals.beat_embedded_init.connect(lambda **_: None, sender="leaky", weak=False)
     registry.apply(registry.Role.FLOWER)
-    history.pending.append([("leaky", "", "")])
+    periodic_runs.pending.append(("leaky", periodic_runs.Run("", "", 0)))
     assert all(leaked().values()), leaked()

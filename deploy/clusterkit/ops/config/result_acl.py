@@ -86,16 +86,16 @@ _ROLES: Final = (
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
         f" +eval +evalsha +script|load +script|exists {_VERSION}"
-        f" (~{store_keys.HISTORY}* +hset +hkeys +hdel +lpop)",
+        f" (~{store_keys.RUNS}* +ltrim) (~{store_keys.HISTORY}* +hset +hkeys +hdel +lpop)",
         _FIND_MASTER,
     ),
     ResultAcl(
         "scheduler",
-        "Sends chords, reads results and task histories, maintains the schedule and its lock",
+        "Sends chords, reads results and the outcomes of its runs, maintains the schedule and its lock",
         f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
-        f" (~{store_keys.HISTORY}task:* +hgetall) {_VERSION}",
+        f" (~{store_keys.RUNS}* +lrange) {_VERSION}",
         _FIND_MASTER,
     ),
     ResultAcl(

@@ -252,9 +252,19 @@ PATCHES: Final = (
         evidence=(WITHHELD,),
     ),
     Patch(
+        "worker.tracebacks:patch_frame_texts",
+        fixes="Each failure parses and formats the source line of every frame twice, which takes a fifth of"
+        " a pool process's time. No setting caches the text.",
+        versions="Python 3.11 and later",
+        roles=Role.CONSUMER,
+        requires=("traceback:StackSummary.format_frame_summary",),
+        test="test_einfo_equals_that_of_unpatched_billiard",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.tracebacks:patch_code_copies",
-        fixes="Each failure and retry lists, pickles and unpickles the source position of every instruction"
-        " of the functions in its traceback.",
+        fixes="Each failure and retry lists the source position of every instruction of the functions in its"
+        " traceback.",
         versions="billiard 4.2 and 4.3",
         roles=Role.CONSUMER,
         requires=("billiard.einfo:_Code.__init__(self, code)",),

@@ -133,8 +133,8 @@ class Attempt:
         if self.links:
             own["links"] = [list(link) for link in self.links]
         # A monitor of 1.0.0rc2 reads these, so they are the event's own fields.
-        fields = {FIELD: own, "published": self.sent}
-        if self.state is not State.SUCCESS and self.state is not State.STARTED:
+        fields: dict[str, Any] = {FIELD: own, "published": self.sent}
+        if self.state is not State.SUCCESS and self.state is not State.RECEIVED:
             is_requeued = self.state in {State.REQUEUED, State.DEFERRED}
             shared = {"due": self.due, "detail": self.detail, "dead": self.dead, "requeue": is_requeued}
             shared["replaced"] = self.state is State.REPLACED
@@ -190,7 +190,7 @@ def _implied(event: Mapping[str, Any], state: State) -> dict[str, Any]:
     """Return the values of the field `attempt` for an event that lacks it."""
     own = {"node": "" if event.get("unsent") else event.get("hostname"), "error": event.get("exception")}
     if event.get("requeue"):
-        state = State.DEFERRED if event.get("due") else State.REQUEUED
+        state = State.DEFERRED if text(event.get("detail")).startswith("Deferred: ") else State.REQUEUED
     elif event.get("replaced"):
         state = State.REPLACED
     elif event["type"] == "task-rejected":

@@ -12,13 +12,15 @@ SENT: Final = "clusterkit-sent"
 #: On a retry: `SENT` of the call's first message. It relates the retries of one call to each other without
 #: comparing the clocks of the producer and the worker.
 FIRST_SENT: Final = "clusterkit-first-sent"
-#: On a replay: `publish_ids.origin` of the earlier message. Workers record such a run in the task's history.
+#: On a replay: `publish_ids.origin` of the earlier message.
 ORIGIN: Final = "clusterkit-origin"
 #: The id of the release that chose the arguments: that of the worker or scheduler that sent the message.
 #: A copy, a replay and a retry with the same arguments keep the header. Other producers send none.
 RELEASE: Final = "clusterkit-release"
 #: The seconds for which nodes have deferred the message, because their code could not run it.
 DEFERRED: Final = "clusterkit-deferred"
+#: The name of the schedule's entry that sent the message. Workers record the outcome for the scheduler.
+ENTRY: Final = "clusterkit-entry"
 #: The sender cannot read the app's own result backend.
 COPY_RESULT: Final = "clusterkit-copy-result"
 #: When a worker first saw the message, by the result store's clock.
@@ -47,6 +49,7 @@ Headers = TypedDict(
         "clusterkit-origin": float,
         "clusterkit-release": str,
         "clusterkit-deferred": int,
+        "clusterkit-entry": str,
         "clusterkit-copy-result": bool,
         "clusterkit-waiting-since": float,
         "clusterkit-turn": float,

@@ -39,6 +39,8 @@ REJECTIONS: Final = f"{EXECUTIONS}rejected:"
 SETTLED: Final = f"{EXECUTIONS}deaths:"
 #: Prefix of the records of attempts and workflows (`core.store.history`).
 HISTORY: Final = f"{EXECUTIONS}history:"
+#: Prefix of the lists of a schedule entry's latest runs (`core.store.periodic_runs`).
+RUNS: Final = f"{EXECUTIONS}runs:"
 #: Prefix of the leases on task keys (`core.store.leases`).
 LEASES: Final = f"{EXECUTIONS}key:"
 #: Prefix of the schedules of cluster-wide rate limits. `Rate.name_of` follows.

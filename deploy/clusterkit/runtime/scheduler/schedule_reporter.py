@@ -11,10 +11,10 @@ import os
 import socket
 import time
 from collections import defaultdict, deque
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any, Final
 
-from celery import states
+from celery import signals, states
 from celery.schedules import crontab, schedule
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
@@ -22,9 +22,11 @@ from redbeat import RedBeatScheduler
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.scheduler import beat
+from clusterkit.runtime.contract.attempts import State, text
+from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
 from clusterkit.runtime.contract.schedule_keys import ANSWER, CRASH, DUE, PREFIX, REPORT, REQUESTS
-from clusterkit.runtime.core.store import history
+from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 
 _log = get_logger("celery.beat")
@@ -35,11 +37,10 @@ _PAUSE_FACTOR, _MIN_PAUSE, _MAX_PAUSE = 50, 4.0, 60.0
 #: The packages whose schedule classes mean what their attributes say.
 _KNOWN: Final = ("celery.", "django_celery_beat.", "redbeat.")
 _NO_RUN: Final = {"last_run": "", "last_id": "", "outcome": ""}
-_FAILED: Final = frozenset({states.FAILURE, history.DEAD, "not sent"})
+_FAILED: Final = frozenset({State.FAILURE, "not sent"})
+_DONE: Final = frozenset({State.SUCCESS, State.IGNORED, State.REPLACED})
 #: The number of an entry's runs in which to count failures.
 _RECENT: Final = 10
-#: A quick success without a result leaves no record. After this time, a run without one is taken as such.
-_UNRECORDED: Final = timedelta(seconds=60)
 #: Seconds for which a crash is reported: enough for the next scheduler to import a large app.
 _CRASH_EXPIRY: Final = 300
 _UNITS: Final = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
@@ -70,6 +71,11 @@ class Reporter:
     def apply_async(self, send: Any, /, entry: Any, *args: Any, **options: Any) -> Any:
         """Send the task of ``entry`` with a scheduler's own method ``send``, and remember its id."""
         run = {"last_id": "", "outcome": "not sent"}
+
+        def mark(headers: dict[str, Any], **_: Any) -> None:
+            headers[ENTRY] = text(str(entry.name))
+
+        signals.before_task_publish.connect(mark)  # a scheduler would save a change to the entry's options
         try:
             result = send(entry, *args, **options)
             task_id, is_ignored = getattr(result, "id", ""), getattr(result, "ignored", False)
@@ -78,6 +84,7 @@ class Reporter:
             run = {"last_id": task_id, "outcome": states.PENDING if is_stored else "sent"}
             return result
         finally:
+            signals.before_task_publish.disconnect(mark)
             self._runs[entry.name].append(run | {"last_run": datetime.now(UTC).isoformat()})
 
     def tick(self, *args: Any, **options: Any) -> Any:
@@ -96,9 +103,9 @@ class Reporter:
                 self._serve()
             self._error = ""
         except Exception as error:  # noqa: BLE001 - a report must never stop the schedule
-            if self._error != (text := repr(error)):
-                _log.warning("beat: cannot report the schedule or take requests: %s", text)
-            self._error = text
+            if self._error != (problem := repr(error)):
+                _log.warning("beat: cannot report the schedule or take requests: %s", problem)
+            self._error = problem
         return seconds
 
     def _serve(self) -> None:
@@ -206,7 +213,7 @@ class Reporter:
         run, count = runs[-1] if runs else _NO_RUN, getattr(entry, "total_run_count", 0)
         row = {"name": entry.name, "task": entry.task, "enabled": getattr(entry, "enabled", True)}
         row |= {"rule": "unknown", "timezone": "", "next_run": ""}
-        row |= {"run_count": count, "failures": self._failures(runs)}
+        row |= {"run_count": count, "failures": self._failures(entry.name, runs)}
         with contextlib.suppress(Exception):  # one broken entry must not hide the others
             rule, zone = entry.schedule, getattr(entry.schedule, "tz", app.timezone)
             row |= {"rule": in_words(rule), "timezone": str(zone)}
@@ -226,30 +233,25 @@ class Reporter:
                 row["next_run"] = due.astimezone(zone).isoformat(timespec="seconds")
         return row | run
 
-    def _failures(self, runs: deque[dict[str, str]]) -> int:
-        """Update the outcomes of ``runs``, and count the failures since the last success."""
-        failures = 0
+    def _failures(self, name: str, runs: deque[dict[str, str]]) -> int:
+        """Update the outcomes of the ``runs`` of entry ``name``, and count the failures since a success."""
+        final, recorded, failures = {*states.READY_STATES, *_FAILED, *_DONE}, None, 0
         for run in reversed(runs):
-            state = self._update(run)
-            failures += state in _FAILED
-            if state in {states.SUCCESS, "IGNORED"} or (
-                state == "sent" and datetime.fromisoformat(run["last_run"]) < datetime.now(UTC) - _UNRECORDED
-            ):
+            with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
+                if run["last_id"] and run["outcome"] not in {"sent", *final}:
+                    run["outcome"] = self._scheduler.app.backend.get_task_meta(run["last_id"], cache=False)[
+                        "status"
+                    ]
+            with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
+                if run["last_id"] and run["outcome"] not in final:
+                    if recorded is None:
+                        ended = periodic_runs.read(self._store, text(str(name)))
+                        recorded = {each.task_id: each.state for each in ended}
+                    run["outcome"] = recorded.get(run["last_id"], run["outcome"])
+            if run["outcome"] in _DONE:
                 break
+            failures += run["outcome"] in _FAILED
         return failures
-
-    def _update(self, run: dict[str, str]) -> str:
-        """Return the state of ``run``. Without a result, its history still has a failure."""
-        final, task_id = {*states.READY_STATES, *_FAILED}, run["last_id"]
-        with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
-            if task_id and run["outcome"] not in {"sent", *final}:
-                run["outcome"] = self._scheduler.app.backend.get_task_meta(task_id, cache=False)["status"]
-        with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
-            if task_id and run["outcome"] not in final and (state := history.state_of(self._store, task_id)):
-                if state in final:
-                    run["outcome"] = states.FAILURE if state in _FAILED else state
-                return state
-        return run["outcome"]
 
 
 def _next_run(rule: Any, last: datetime) -> Any:

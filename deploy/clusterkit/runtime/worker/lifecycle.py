@@ -15,40 +15,34 @@ from __future__ import annotations
 import functools
 import signal as os_signals
 import time
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
 
 from billiard.exceptions import Terminated, WorkerLostError
 from celery import bootsteps, signals
 from celery.concurrency import prefork, solo
-from celery.exceptions import Ignore, NotRegistered, Retry, TimeLimitExceeded
+from celery.exceptions import NotRegistered, TimeLimitExceeded
 from celery.utils.log import get_logger
-from celery.utils.serialization import get_pickled_exception
-from celery.utils.time import maybe_make_aware
 from celery.worker import state
-from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.compat.monitoring.events import FLUSH_DELAY
 from clusterkit.runtime.compat.profiling import pool_probes, stacks
-from clusterkit.runtime.compat.results.ignored_results import REPLACED
 from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.compat.worker.consumer import BaseConsumer
-from clusterkit.runtime.compat.worker.request import decoded_body, was_cancelled, was_revoked
-from clusterkit.runtime.contract import custom_properties, notices, priority_order, size_limits
-from clusterkit.runtime.contract.counters import counters, sender_of
-from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, REDELIVERED, SENT
-from clusterkit.runtime.contract.queues import DELAY, hide_delay, named
+from clusterkit.runtime.compat.worker.request import was_cancelled, was_revoked
+from clusterkit.runtime.contract import custom_properties, notices, priority_order
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED
+from clusterkit.runtime.contract.queues import DELAY, hide_delay
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store import history, rejections
+from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.worker import wrappers
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.receive import redelivery, validation
-from clusterkit.runtime.worker.settle import deferral, failures, requeue
-from clusterkit.runtime.worker.settle.failed_tasks import KeptRequest
+from clusterkit.runtime.worker.settle import deferral, ending, failures, requeue
 from clusterkit.runtime.worker.settle.revoked import end_workflow
 
 if TYPE_CHECKING:
@@ -65,16 +59,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.worker.node.drain import Drain
 
 logger = get_logger(__name__)
-
-#: Task event -> the state in the task's history.
-_STATES: Final = {
-    "task-started": "STARTED",
-    "task-succeeded": "SUCCESS",
-    "task-failed": "FAILURE",
-    "task-retried": "RETRY",
-    "task-revoked": "REVOKED",
-    "task-ignored": "IGNORED",
-}
 
 
 class Lifecycle(BaseConsumer):
@@ -127,10 +111,9 @@ class Lifecycle(BaseConsumer):
             if message.headers.pop(REDELIVERED, False):  # removed, because a retry would copy it
                 message.delivery_info["redelivered"] = True
             task_log.received.message = message
-            if self.event_dispatcher:
-                routing_key = message.delivery_info.get("routing_key")
-                self.event_dispatcher.arriving = notices.described(message.headers, routing_key)
             try:
+                if self.event_dispatcher:
+                    self.event_dispatcher.arriving = self._described(message)
                 return self._defers(message) or build_request_and_admit(message)
             except self.boundary.connection_errors:
                 raise
@@ -138,6 +121,14 @@ class Lifecycle(BaseConsumer):
                 return self._abandon(message, error)
 
         return on_task_received
+
+    def _described(self, message: Message) -> dict[str, Any]:
+        """Return the fields of `task-received` that Celery's strategy omits."""
+        route = message.delivery_info
+        attempt = ending.received(
+            message.headers, message.payload, self.hostname, redelivered=bool(route.get("redelivered"))
+        )
+        return notices.described(message.headers, route.get("routing_key")) | attempt.to_event()
 
     def _defers(self, message: Message) -> bool:
         """Defer ``message`` and return True if only another release can run it."""
@@ -230,25 +221,31 @@ class Lifecycle(BaseConsumer):
     # 5. Settle. Back in the main process, the outcome decides what happens to the message.
 
     def settle(self, request: Request, callback: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a pool ``callback`` of ``request`` (e.g. ``on_success``). If it raises, reject the message."""
-        try:
-            if args and isinstance(args[0], tuple):
-                failed, _, seconds = args[0]
-                if request.type in self.keys.tasks:
-                    self.keys.release(request)
-                if failed and revokes.is_outcome(args[0]):
-                    request.is_revoked = True
-                    return request.revoked()
-                if not failed and seconds is not None:  # None: a duplicate, which did not run
-                    counters.succeeded(request.type, seconds)
-                    counters.sent_by(sender_of(request.request_dict), request.type, "succeeded")
-            return callback(*args, **options)
-        except self.boundary.connection_errors:
-            raise
-        except BaseException as error:  # a signal receiver may raise anything
-            if not isinstance(error, Exception) and failures.is_termination(error):
+        """Call a pool ``callback`` of ``request`` (e.g. ``on_success``), then end its delivery if it is over.
+
+        If the callback raises, reject the message.
+        """
+        is_own = isinstance(request, Request)  # a custom Strategy may build any request
+        with request.ending() if is_own else nullcontext(ending.Ending()) as decided:
+            try:
+                if args and isinstance(args[0], tuple):
+                    failed, text, seconds = args[0]
+                    request.usage = getattr(args[0], "usage", ending.Usage())
+                    if request.type in self.keys.tasks:
+                        self.keys.release(request)
+                    if failed and revokes.is_outcome(args[0]):
+                        request.is_revoked = True
+                        return request.revoked()
+                    decided.result = None if failed else (text, seconds)
+                    if not (is_own or failed or seconds is None):
+                        counters.succeeded(request.type, seconds)  # or the node would seem to stand still
+                return callback(*args, **options)
+            except self.boundary.connection_errors:
                 raise
-            return self.boundary.abandon(request, error)
+            except BaseException as error:  # a signal receiver may raise anything
+                if not isinstance(error, Exception) and failures.is_termination(error):
+                    raise
+                return self.boundary.abandon(request, error)
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: fast_path.Totals) -> bool:
         """Acknowledge successful tasks in bulk, without creating a Celery ``Request`` for each message.
@@ -266,7 +263,6 @@ class Lifecycle(BaseConsumer):
             counters.ran_once(task, waited, ran)
         for (sender, task), number in totals.senders.items():
             counters.sent_by(sender, task, "started", "succeeded", number=number)
-        history.pending.extend(totals.records)
         if totals.events and self.event_dispatcher:
             self.event_dispatcher.task_events.append(totals.events)
             self.on_send_event_buffered()
@@ -315,26 +311,17 @@ class Lifecycle(BaseConsumer):
         message.reject_log_error(logger, self.connection_errors)
 
 
-class Request(KeptRequest):
-    """The request class of every task. It groups acknowledgements and counts task metrics.
+class Request(ending.EndingRequest):
+    """The request class of every task. It explains time limits and dead processes, and handles revokes.
 
     A task's custom ``Request`` class becomes a subclass of this one.
     """
 
-    acknowledged: bool
     #: Revokes this message only. Celery's list of revoked ids would also discard later uses of the id.
     is_revoked: bool = False
-    #: Adds the message to the next group of acknowledgements, or returns False.
-    defer_ack: Callable[[Message], bool] = staticmethod(lambda _: False)
     #: Whether the admission step has yet to decide on this task, which therefore cannot join a batch.
     awaits_admission: bool = False
-    #: Why this node cannot run the message, if only another release can.
-    obstacle: str = ""
-    _counted: bool = False
-    _is_requeued: bool = False
     _revoke_ends_workflow: bool = True
-    #: Set once the task's history has a record of this run.
-    history_attempt: history.Attempt | None = None
     #: Where the task was at its hard time limit. Set before `on_timeout`, unless a pool process has it.
     stack_at_limit: Sequence[stacks.Line] = ()
 
@@ -346,26 +333,6 @@ class Request(KeptRequest):
             custom_properties.unpack(self.request_dict, message.headers)
         if priority_order.HEADER in (message.headers or ()):
             priority_order.restore(self.request_dict, message.headers)
-
-    def acknowledge(self) -> None:
-        """Acknowledge the message. If possible, buffer the ack, so that several share one socket write."""
-        if isinstance(self.current_failure, Ignore):
-            self.send_event("task-ignored", replaced=str(self.current_failure) == REPLACED)
-        if not self.acknowledged and self.defer_ack(self.message):
-            self.acknowledged = True
-        else:
-            super().acknowledge()
-
-    def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - Celery's signature
-        """Requeue or dead-letter the message. When dead-lettering a failed task, record its exception."""
-        if not requeue and not self.acknowledged and self.current_failure:
-            rejections.recorder(self.app, self.hostname).write(self.message, self.current_failure, ran=True)
-        elif requeue and not self.acknowledged and (self._counted or self.current_failure):
-            error = safe_repr(self.current_failure) if self.current_failure else ""
-            self._count("requeued", error)
-            self.record_history("REQUEUED", error)
-            self._is_requeued = True
-        super().reject(requeue)
 
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
         """Handle an exception of the task. If its pool process has died instead, record how."""
@@ -401,8 +368,9 @@ class Request(KeptRequest):
                 *(self.name, self.id, timeout),
             )
         state.task_ready(self)
-        self.current_failure = TimeLimitExceeded(timeout)  # for the task's history
-        self.reject(requeue=True)
+        with self.ending() as decided:
+            decided.error = TimeLimitExceeded(timeout)
+            self.reject(requeue=True)
 
     def revoked(self) -> bool:
         """Discard the task and return True if it is revoked or has expired.
@@ -417,7 +385,9 @@ class Request(KeptRequest):
             error = deferral.IncompatibleCallError(f"expired while it waited for another release: {reason}")
             # With `ran`, the notifier leaves the state REVOKED that Celery stores below.
             rejections.recorder(self.app, self.hostname).write(self.message, error, ran=True)
-            self.reject()
+            with self.ending():
+                self.reject()
+                return bool(super().revoked())
         return bool(super().revoked())
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
@@ -426,93 +396,10 @@ class Request(KeptRequest):
             self._revoke_ends_workflow = False
         super().terminate(pool, signal)
 
-    def before_revoked(self, reason: str) -> None:
+    def on_revoked(self, reason: str, announce: Callable[[], None]) -> None:
         """End the task's workflow, once, while a crash would still return the message."""
-        if self._revoke_ends_workflow:
-            self._revoke_ends_workflow = False
-            end_workflow(self, reason)
-
-    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
-        """Send a task event. Also count starts, failures and retries in the worker's metrics.
-
-        Celery calls this method even if events are disabled, so the metrics do not depend on that setting.
-        """
-        if type == "task-started":
-            self._count_start()
-        elif type == "task-failed":
-            self.has_failed = True
-            self._count("failed", fields.get("traceback") or fields.get("exception"))
-        elif type == "task-retried":
-            self._count("retried", fields.get("traceback"))
-            counters.retried_from(self.type, named(self.delivery_info) or "")
-        if "traceback" in fields:  # Flower keeps these in memory
-            fields |= {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
-        if type in _STATES and (self.history_attempt or "exception" in fields or self._is_notable()):
-            # With `acks_on_timeout=False`, prefork reports a failure after it has requeued the message.
-            outcome = "REQUEUED" if self._is_requeued else _STATES[type]
-            error = self._history_error(fields["exception"]) if "exception" in fields else ""
-            self.record_history(outcome, error)
-        super().send_event(type, **self._event_fields(type) | fields)
-
-    def described(self) -> dict[str, Any]:
-        """Return the fields of the event `task-received`."""
-        return notices.described(self.request_dict, self.delivery_info.get("routing_key"))
-
-    def _event_fields(self, kind: str) -> dict[str, Any]:
-        """Return what the task history needs in addition to Celery's fields of an event."""
-        fields = {"published": self.request_dict.get(SENT)}
-        if kind == "task-started":
-            fields["timestamp"] = self.time_start  # the main process hears of a start late
-        elif kind == "task-retried":
-            fields["due"] = self._retry_time()
-        elif kind == "task-revoked":  # Celery may have sent no `task-received`
-            fields |= self.described()
-        elif kind in {"task-failed", "task-rejected"}:
-            fields |= {"requeue": self._is_requeued, "detail": self.detail}
-        return fields
-
-    def _retry_time(self) -> float | None:
-        when = self.current_failure.when if isinstance(self.current_failure, Retry) else None
-        if isinstance(when, datetime):
-            return float(maybe_make_aware(when, self.app.timezone).timestamp())
-        return time.time() + when if isinstance(when, int | float) else None
-
-    def _history_error(self, reported: str) -> str:
-        """Return the task's exception. An event may have only billiard's wrapper, or the `Retry`."""
-        error = self.current_failure.exc if isinstance(self.current_failure, Retry) else self.current_failure
-        if error is None:  # a hard time limit, or a retry without a cause
-            return reported.replace("ExceptionWithTraceback", "TimeLimitExceeded")
-        return str(safe_repr(get_pickled_exception(error)))
-
-    def _is_notable(self) -> bool:
-        """Return whether the task is in a workflow, or has run before, as `fast_path.execute` does."""
-        get, embed = self.request_dict.get, decoded_body(self)[2] or {}
-        is_repeated = get("retries") or ORIGIN in self.request_dict or self.delivery_info["redelivered"]
-        return bool(
-            get("group") or is_repeated or DEFERRED in self.request_dict or embed.get("chain") is not None
-        )
-
-    def record_history(self, state: str, error: str = "") -> None:
-        """Add the ``state`` of this run to the task's history."""
-        request = self.request_dict | (decoded_body(self)[2] or {}) | {"id": self.id, "task": self.type}
-        self.history_attempt = self.history_attempt or history.Attempt(
-            request, self.hostname, self.time_start
-        )
-        error = "" if error == "None" else error
-        history.pending.append(self.history_attempt.record(state, error, self._retry_time(), self.detail))
-
-    def _count(self, outcome: str, error: object) -> None:
-        counters.went_wrong(self.type, outcome, size_limits.shortened(without_arguments(str(error or ""))))
-        counters.sent_by(sender_of(self.request_dict), self.type, outcome)
-
-    def _count_start(self) -> None:
-        if self._counted:  # its batch was cut short, and it is starting again
-            return
-        self._counted = True
-        waited = None
-        sent = self.request_dict.get(SENT)
-        if sent is not None:
-            due = max(sent, self.eta.timestamp()) if self.eta else sent
-            waited = max(self.time_start - due, 0.0)  # clocks differ
-        counters.started(self.type, waited, redelivered=bool(self.delivery_info["redelivered"]))
-        counters.sent_by(sender_of(self.request_dict), self.type, "started")
+        with self.ending():
+            if self._revoke_ends_workflow:
+                self._revoke_ends_workflow = False
+                end_workflow(self, reason)
+            announce()

@@ -32,15 +32,15 @@ from redis.exceptions import DataError, RedisError
 
 from clusterkit.runtime.compat import internals, registry
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import counters, notices, parameters, x_death
+from clusterkit.runtime.contract import attempts, counters, notices, parameters, x_death
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
-from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
+from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store import backend as results
-from clusterkit.runtime.core.store import history, rejections, settled
+from clusterkit.runtime.core.store import periodic_runs, rejections, settled
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
 from clusterkit.runtime.worker.receive import validation
 
@@ -76,7 +76,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _REQUEST_FIELDS: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
-    *("shadow", "argsrepr", "kwargsrepr", SENT, FIRST_SENT, parameters.HEADER),
+    *("shadow", "argsrepr", "kwargsrepr", SENT, FIRST_SENT, ENTRY, parameters.HEADER),
 )
 #: The index of the `channel` argument of the executor task (`core.builtin.calls`).
 _CHANNEL: Final = 2
@@ -304,16 +304,32 @@ class Notifier:
                 _delegate(self._app, notification, message, error)
             else:
                 internals.fail_dependents(backend, request, error, notification.state)
-            self._send_event(notification, error)
+            self._report(notification, error, rejection)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
+        elif _has_failed_before(backend.client, notification.death):
+            self._report(notification, error, rejection)
         with _bookkeeping():
             settled.settle(backend.client, notification.death)
-            record = history.Attempt(vars(request), "", None).record(history.DEAD, str(error))
-            history.write(backend.client, [record], backend.cluster.result_expires)
 
-    def _send_event(self, notification: Notification, error: Exception) -> None:
+    def _report(
+        self, notification: Notification, error: Exception, rejection: rejections.Rejection | None
+    ) -> None:
+        """Report the attempt of a delivery that no worker has ended."""
         request = notification.request
-        fields = notices.described(vars(request), notification.queue) | {"hostname": self._node, "dead": True}
+        attempt = attempts.Attempt(
+            attempts.State(notification.state),
+            node=rejection.node if rejection else "",
+            retries=request.retries,
+            sent=request.get(SENT),
+            error=repr(error),
+            dead=True,
+            links=attempts.links_of(vars(request), vars(request)),
+        )
+        fields = (
+            notices.described(vars(request), notification.queue)
+            | attempt.to_event()
+            | {"hostname": self._node}
+        )
         if notification.state == states.REVOKED:
             kind = "task-revoked"
             fields |= {"terminated": False, "signum": None, "expired": True}
@@ -321,6 +337,15 @@ class Notifier:
             kind = "task-failed"
             fields |= {"exception": repr(error), "traceback": ""}
         announcer.send(self._app.pool.connection, kind, request.id, fields)
+        periodic_runs.note(vars(request), attempt.state)
+        periodic_runs.flush(self._app.backend.client)
+
+
+def _has_failed_before(store: Any, death: settled.Death) -> bool:
+    """Return whether an earlier delivery stored a failure, as at each time limit of a requeued task."""
+    stored = settled.result(store, death.task_id)
+    has_failed = stored and settled.decode(stored).get("status") == states.FAILURE
+    return bool(has_failed) and not settled.is_settled(store, death)
 
 
 @dataclass(frozen=True, eq=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+import traceback
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -13,15 +14,15 @@ import celery.worker.request
 import pytest
 from celery import Celery, signals
 from celery.concurrency import solo
-from celery.events.dispatcher import EventDispatcher
 
 from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.contract.attempts import Attempt, State
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import SENT
-from clusterkit.runtime.core.store import history, rejections
+from clusterkit.runtime.core.store import periodic_runs, rejections
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.lifecycle import Request
-from tests.support.fakes.steppedworker import Start, Worker
+from tests.support.fakes.steppedworker import BALLAST, TASKS, Start
 from tests.support.fakes.workernode import Node
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.inputs.malformed_messages import Fuzzed
@@ -31,9 +32,11 @@ class OwnRequest(celery.worker.request.Request):
     """A custom request class, as in Celery's documentation."""
 
     failed: list[str] = []  # noqa: RUF012 - shared by all requests
+    frames: list[str] = []  # noqa: RUF012
 
-    def on_failure(self, *args: Any, **options: Any) -> None:
-        super().on_failure(*args, **options)
+    def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> None:
+        self.frames.extend(frame.f_code.co_name for frame, _ in traceback.walk_tb(exc_info.tb))
+        super().on_failure(exc_info, *args, **options)
         self.failed.append(self.name)
 
 
@@ -80,10 +83,10 @@ def test_a_hard_time_limit_is_reported_once(
     task, failed = worker.app.tasks["limited"], counters.tasks().get("limited")
     failed_before = failed.failed if failed else 0
     vars(task).update(options, time_limit=0.2)
-    worker.consumer.update_strategies()
+    worker.record_events()
 
     @worker.app.task(name="unit.errback", shared=False)
-    def errback(request: Any, error: Exception, traceback: Any) -> None:
+    def errback(request: Any, error: Exception, _traceback: Any) -> None:
         reports.append("errback")
 
     def on_failure(**_: Any) -> None:
@@ -99,6 +102,11 @@ def test_a_hard_time_limit_is_reported_once(
     assert reports == ["errback", "signal"]
     assert counters.tasks()["limited"].failed == failed_before + 1
     assert worker.channel.settled[message.delivery_tag] == fate
+    worker.until(lambda: worker.attempts("a"))
+    (attempt,) = worker.attempts("a")
+    assert attempt.state == ("REQUEUED" if fate == "requeue" else "FAILURE")
+    assert attempt.error.startswith("TimeLimitExceeded(")
+    assert attempt.detail.startswith("Stack at the hard time limit")
 
 
 def test_a_hard_time_limit_during_a_cold_shutdown_requeues_the_task(
@@ -111,62 +119,93 @@ def test_a_hard_time_limit_during_a_cold_shutdown_requeues_the_task(
     assert worker.settled("a") == ["requeue"]
 
 
-def recording(worker: Worker) -> Worker:
-    """Enable events, as on every node: otherwise Celery does not report a success to the request class."""
-    events = worker.consumer.event_dispatcher = EventDispatcher(app=worker.app, groups=["worker"])
-    events.enabled = True
-    worker.consumer.update_strategies()
-    history.pending.clear()
-    return worker
+POOLS = ["prefork", "unbatched", "threads", "gevent", "solo"]
 
 
-def attempts(task_id: str) -> list[dict[str, Any]]:
-    """Return the attempts of a task as the pending records would leave them in the store."""
-    records = (record[0] for record in history.pending)
-    found = {field: json.loads(str(text)) for key, field, text in records if key == f"task:{task_id}"}
-    return list(found.values())
-
-
-@pytest.mark.parametrize("pool", ["prefork", "unbatched", "threads", "gevent", "solo"])
-def test_records_the_success_of_a_replayed_task(start_worker: Start, pool: str) -> None:
-    """If the task ignores its result, its page would otherwise keep showing the failure."""
-    worker = recording(start_worker(pool))
-    worker.send("plain replayed")
-    worker.settled("plain replayed")
-    worker.until(lambda: [attempt["state"] for attempt in attempts("replayed")] == ["SUCCESS"])
-    assert not attempts("plain")
+@pytest.mark.parametrize("pool", POOLS)
+def test_each_delivery_ends_in_one_attempt(start_worker: Start, pool: str) -> None:
+    expected = {
+        "plain": ("ack", "SUCCESS", ""),
+        "fail": ("ack", "FAILURE", "LookupError('no row')"),
+        "retry": ("ack", "RETRY", "LookupError('no row')"),
+        "reject": ("dead", "FAILURE", "reject requeue=False: no"),
+        "ignore": ("ack", "IGNORED", ""),
+        "replace": ("ack", "REPLACED", ""),
+    }
+    worker = start_worker(pool)
+    worker.record_events()
+    worker.send(" ".join(expected), again=False, **{name: name for name in expected})
+    worker.until(lambda: all(worker.attempts(name) and worker.fate(name) for name in expected))
+    for name, outcome in expected.items():
+        (attempt,) = worker.attempts(name)
+        assert (worker.fate(name), attempt.state, attempt.error) == outcome
+        assert (attempt.node, attempt.dead) == (worker.consumer.hostname, name == "reject")
+        assert (attempt.due is not None) == (name == "retry")
+        assert None not in (attempt.started, attempt.runtime)
+    events = worker.consumer.event_dispatcher.task_events
+    stock = ["task-received", "task-started", "task-failed", "task-rejected"]
+    assert [event["type"] for event in events if event["uuid"] == "reject"] == stock
 
 
 @pytest.mark.parametrize(
-    ("pool", "task", "action", "error"),
+    ("pool", "task", "action", "error", "detail"),
     [
-        *((pool, "short", "die", "WorkerLostError(") for pool in ("prefork", "unbatched")),
-        *((pool, "short", "unpicklable", "reject ") for pool in ("prefork", "threads", "gevent", "solo")),
-        *((pool, "limited", "wait", "TimeLimitExceeded(") for pool in ("prefork", "unbatched", "gevent")),
+        *((pool, "short", "die", "WorkerLostError(", "SIGKILL") for pool in ("prefork", "unbatched")),
+        *((pool, "short", "unpicklable", "reject ", "") for pool in POOLS),
+        *(
+            (pool, "limited", "wait", "TimeLimitExceeded(", "in step")
+            for pool in ("prefork", "unbatched", "gevent")
+        ),
     ],
 )
-def test_records_a_requeued_attempt_with_its_error_and_then_the_next_attempt(
-    start_worker: Start, pool: str, task: str, action: str, error: str
+def test_reports_a_requeued_attempt_with_its_error_and_then_the_next_attempt(  # noqa: PLR0913, PLR0917
+    start_worker: Start, pool: str, task: str, action: str, error: str, detail: str
 ) -> None:
-    worker = recording(start_worker(pool))
+    worker = start_worker(pool)
+    worker.record_events()
     worker.send("a", task, again=False, a=action)
     assert worker.settled("a") == ["requeue"]
     worker.send("a", again=True)
     assert worker.settled("a") == ["ack"]
-    worker.until(lambda: attempts("a")[-1]["state"] == "SUCCESS")
-    first, second = attempts("a")
-    assert (first["state"], first["error"][: len(error)]) == ("REQUEUED", error)
-    assert (first["node"], "error" in second) == (worker.consumer.hostname, False)
+    worker.until(lambda: "SUCCESS" in [attempt.state for attempt in worker.attempts("a")])
+    first, second = worker.attempts("a")
+    assert (first.state, first.error[: len(error)], detail in first.detail) == ("REQUEUED", error, True)
+    assert (first.redelivered, second.redelivered, second.error) == (False, True, "")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
-@pytest.mark.parametrize(("action", "state"), [("fail", "FAILURE"), ("retry", "RETRY")])
-def test_records_the_tasks_own_error(start_worker: Start, pool: str, action: str, state: str) -> None:
-    worker = recording(start_worker(pool))
-    worker.send("a", again=False, a=action)
-    worker.until(lambda: attempts("a"))
-    assert [(attempt["state"], attempt["error"]) for attempt in attempts("a")] == [
-        (state, "LookupError('no row')")
+@pytest.mark.parametrize("pool", POOLS)
+def test_measures_what_the_pool_can_attribute_to_a_task(start_worker: Start, pool: str) -> None:
+    worker = start_worker(pool)
+    worker.record_events()
+    worker.send("a", again=False, a="work")
+    worker.until(lambda: worker.attempts("a"))
+    (attempt,) = worker.attempts("a")
+    assert attempt.cpu is None if pool == "gevent" else (attempt.cpu or 0) > 0.04
+    assert (attempt.memory is None) == (pool in {"threads", "gevent"})
+    if worker.pool.uses_semaphore:  # this process may have had a higher peak before
+        assert (attempt.memory or 0) > BALLAST / 2
+
+
+@pytest.mark.parametrize("pool", ["prefork", "unbatched"])
+def test_the_apps_request_class_gets_the_frames_of_a_failure(
+    start_worker: Start, pool: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(OwnRequest, "frames", [])
+    monkeypatch.setitem(TASKS, "own", {"base": WithRequest})
+    worker = start_worker(pool)
+    worker.send("a", "own", again=False, a="fail")
+    assert worker.settled("a") == ["ack"]
+    assert OwnRequest.frames[-1] == "step"
+
+
+def test_notes_only_the_final_outcome_of_a_periodic_task(start_worker: Start) -> None:
+    worker = start_worker()
+    periodic_runs.pending.clear()
+    worker.send("plain periodic1 periodic2 periodic3", again=False, periodic2="retry", periodic3="fail")
+    worker.settled("plain periodic1 periodic2 periodic3")
+    assert [run[:2] for _, run in periodic_runs.pending] == [
+        ("periodic1", "SUCCESS"),
+        ("periodic3", "FAILURE"),
     ]
 
 
@@ -209,12 +248,11 @@ def test_a_redelivered_success_is_acknowledged_and_counted_once() -> None:
 def test_counts_a_start_once_and_measures_the_wait_from_the_eta() -> None:
     due = datetime(2026, 1, 1, tzinfo=UTC)
     request: Any = SimpleNamespace(
-        _counted=False,
+        attempt=Attempt(State.RECEIVED, sent=due.timestamp() - 60, redelivered=True),
         type="unit.delayed",
         eta=due,
         time_start=due.timestamp() + 3,
-        request_dict={SENT: due.timestamp() - 60},
-        delivery_info={"redelivered": True},
+        request_dict={},
     )
     Request._count_start(request)
     Request._count_start(request)

@@ -16,16 +16,18 @@ from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Reject, Retry
 
 from clusterkit.runtime.compat.worker import tracebacks
-from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.execute import runs
 
 einfo: Any = billiard.einfo
 #: From a second copy of billiard's module, because an earlier test may have applied the patch.
 UNPATCHED = runpy.run_path(einfo.__file__)["_Code"].__init__
+UNPATCHED_FORMAT = runpy.run_path(traceback.__file__)["StackSummary"].format_frame_summary
 
 
 @pytest.fixture(autouse=True)
 def _unpatch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(einfo._Code, "__init__", UNPATCHED)
+    monkeypatch.setattr(traceback.StackSummary, "format_frame_summary", UNPATCHED_FORMAT)
 
 
 def act(action: str, depth: int = 0) -> None:
@@ -71,8 +73,8 @@ def observe(action: str, depth: int, send: Callable[[Any], Any]) -> list[tuple[s
     for signal in (signals.task_failure, signals.task_retry):
         signal.connect(receive, sender=task)  # weakly, so until this function returns
     outcome = build_tracer(task.name, task, app=app)("id", (action, depth), {}, {"id": "id"})
-    received = pickle.loads(pickle.dumps(send((True, (1, outcome.retval, None), None))))  # noqa: S301
-    return [*seen, ("main process", described(received[1][1]))]
+    received = pickle.loads(pickle.dumps(send(outcome.retval)))  # noqa: S301
+    return [*seen, ("main process", described(received))]
 
 
 @pytest.mark.parametrize(
@@ -84,8 +86,23 @@ def test_einfo_equals_that_of_unpatched_billiard(action: str, depth: int) -> Non
     expected = observe(action, depth, lambda outcome: outcome)
     assert len(expected) == (1 if action in {"reject", "ignore"} else 3)
     tracebacks.patch_code_copies()
+    tracebacks.patch_frame_texts()
     for _ in ("read", "remembered"):
-        assert observe(action, depth, batches._Failure) == expected
+        assert observe(action, depth, runs.Failure) == expected
+
+
+def test_two_errors_in_one_line_keep_their_carets_and_variables() -> None:
+    def formatted(first: float, second: float, *, variables: bool) -> str:
+        with pytest.raises(ZeroDivisionError) as raised:
+            _ = 1 / first + 1 / second
+        frames = traceback.TracebackException.from_exception(raised.value, capture_locals=variables).stack
+        return "".join(frames.format()).partition("raised =")[0]
+
+    cases = [(0, 1, False), (1, 0, False), (0, 1, True), (0.0, 1, True)]
+    expected = [formatted(*case[:2], variables=case[2]) for case in cases]
+    tracebacks.patch_frame_texts()
+    assert [formatted(*case[:2], variables=case[2]) for case in cases] == expected
+    assert len(set(expected)) == len(cases)
 
 
 def failure_in(filename: str) -> Any:
@@ -112,7 +129,6 @@ def test_editing_one_traceback_changes_no_other() -> None:
 def test_an_einfo_that_the_app_pickles_does_not_need_clusterkit() -> None:
     tracebacks.patch_code_copies()
     info = failure_in("a.py")
-    assert tracebacks.__name__.encode() in tracebacks.dumps(info)
     assert tracebacks.__name__.encode() not in pickle.dumps(info)
 
 

@@ -12,6 +12,7 @@ from celery import Celery, chord
 from clusterkit.runtime.contract import attempts
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
 
+WHY = "Deferred: this node does not have add"
 FULL = Attempt(
     State.FAILURE,
     node="a@host",
@@ -49,7 +50,8 @@ def test_an_attempt_survives_its_event() -> None:
         ("failed", {"exception": "E()"}, Attempt(State.FAILURE, "a", ended=5, error="E()")),
         ("rejected", {"requeue": False}, Attempt(State.FAILURE, "a", ended=5, dead=True)),
         ("rejected", {"requeue": True}, Attempt(State.REQUEUED, "a", ended=5)),
-        ("rejected", {"requeue": True, "due": 7}, Attempt(State.DEFERRED, "a", ended=5, due=7)),
+        ("rejected", {"requeue": True, "due": 7}, Attempt(State.REQUEUED, "a", ended=5, due=7)),
+        ("rejected", {"requeue": True, "detail": WHY}, Attempt(State.DEFERRED, "a", ended=5, detail=WHY)),
         ("ignored", {"replaced": True}, Attempt(State.REPLACED, "a", ended=5)),
         ("retried", {"attempt": {"version": 2, "state": "SUCCESS"}}, Attempt(State.RETRY, "a", ended=5)),
         ("rejected", {"attempt": None}, None),

@@ -10,12 +10,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from celery import signals
 from celery.beat import Scheduler
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from redbeat.schedulers import acquire_distributed_beat_lock
 
+from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.schedule_keys import LOCK, PREFIX, REQUESTS
-from clusterkit.runtime.core.store import backend, history
+from clusterkit.runtime.core.store import backend, periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
 from clusterkit.runtime.monitor import timetable
@@ -152,42 +155,62 @@ def test_a_standby_does_not_start_its_second_scheduler(store: Store, monkeypatch
     assert len(started) == 2
 
 
-def fail(store: Store, task_id: str, where: str) -> None:
-    """Record a failure as a worker does: with a result, or only in the history."""
+def finish(store: Store, task_id: str, where: str, state: State = State.FAILURE) -> None:
+    """Record an outcome as a worker does: in a result, or only among the entry's runs."""
     if where == "result":
-        store.app("worker").backend.mark_as_failure(task_id, ValueError())
+        store.app("worker").backend.store_result(
+            task_id, ValueError() if state == "FAILURE" else 3, state.value
+        )
     else:
-        attempt = history.Attempt({"id": task_id, "task": "add"}, "node", None)
-        history.write(client(store, "worker"), [attempt.record(where)], 600)
+        periodic_runs.note({"id": task_id, ENTRY: "leap"}, state)
+        periodic_runs.flush(client(store, "worker"))
 
 
-@pytest.mark.parametrize("where", ["result", "FAILURE", history.DEAD])
-def test_reports_an_entry_whose_last_three_runs_failed_until_one_succeeds(
-    store: Store, monkeypatch: pytest.MonkeyPatch, where: str
-) -> None:
+def test_marks_only_the_message_of_an_entry(store: Store) -> None:
+    scheduler, marks = start(store), []
+
+    def published(headers: dict[str, Any], **_: Any) -> None:
+        marks.append(headers.get(ENTRY))
+
+    signals.after_task_publish.connect(published)
+    request(store, scheduler, "leap")
+    scheduler.app.tasks["add"].delay(1, 2)
+    assert marks == ["leap", None]
+
+
+def test_keeps_few_runs_of_an_entry_and_holds_them_while_the_store_refuses(store: Store) -> None:
+    for number in range(30):
+        periodic_runs.note({"id": str(number), ENTRY: "leap"}, State.SUCCESS)
+    periodic_runs.note({"id": "unfinished", ENTRY: "leap"}, State.RETRY)
+    periodic_runs.flush(client(store, "flower"))
+    assert len(periodic_runs.pending) == 30
+    worker = client(store, "worker")
+    wait_until("they are written", lambda: periodic_runs.flush(worker) or not periodic_runs.pending)  # type: ignore[func-returns-value]
+    runs = periodic_runs.read(client(store, "scheduler"), "leap")
+    assert [int(run.task_id) for run in runs] == [*range(10, 30)]
+
+
+@pytest.mark.parametrize("where", ["result", "runs"])
+def test_reports_an_entry_whose_last_three_runs_failed_until_one_succeeds(store: Store, where: str) -> None:
     def problems() -> list[str]:
         scheduler.app.tasks["add"].ignore_result = where != "result"
         scheduler.tick()
         return [problem.what for problem in health.of_schedule(timetable.failures(client(store, "flower")))]
 
     scheduler = start(store)
-    monkeypatch.setattr(schedule_reporter, "_UNRECORDED", timedelta(days=1))
     assert problems() == []
     *earlier, third, _waiting = (request(store, scheduler, "leap") for _ in range(4))
     for task_id in earlier:  # after the next run was sent
-        fail(store, task_id, where)
+        finish(store, task_id, where)
     assert problems() == []
-    fail(store, third, where)
+    finish(store, third, where)
     assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
 
     scheduler.close()
     scheduler = start(store)
     assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
     task_id = request(store, scheduler, "leap")
-    if where == "result":
-        store.app("worker").backend.mark_as_done(task_id, 3)
-    else:  # a quick success leaves no record
-        monkeypatch.setattr(schedule_reporter, "_UNRECORDED", timedelta(0))
+    finish(store, task_id, where, State.SUCCESS)
     assert problems() == []
 
 

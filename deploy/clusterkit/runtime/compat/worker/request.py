@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
@@ -11,10 +12,12 @@ from billiard.exceptions import Terminated, TimeLimitExceeded
 
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.backports import backport_worker
-from clusterkit.runtime.compat.internals import exception_of, rejects_on, worker_lost
+from clusterkit.runtime.compat.internals import exception_of, worker_lost
 from clusterkit.runtime.contract import publish_ids
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from billiard.einfo import ExceptionInfo
 
 #: Return a request's ``(args, kwargs, embed)``, which the main process has already decoded.
@@ -46,11 +49,10 @@ class BaseRequest(_Request):
         signal meant for an earlier task. Celery would then discard the task as revoked. If the process is
         reported as lost instead, the task runs again.
 
-        Prefork reports a hard time limit here and then to ``on_timeout``. Unless the message is requeued,
-        Celery would fail the task in both places, and call its error callbacks twice.
+        Prefork reports a hard time limit here and then to ``on_timeout``. Celery would end the delivery in
+        both places, and call the task's error callbacks twice.
         """
-        is_timeout = isinstance(exception_of(exc_info), TimeLimitExceeded) and not return_ok
-        if is_timeout and not rejects_on(self.task, "timeout"):
+        if isinstance(exception_of(exc_info), TimeLimitExceeded) and not return_ok:
             return None
         intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
         if isinstance(exception_of(exc_info), Terminated) and not intended:
@@ -81,11 +83,14 @@ class BaseRequest(_Request):
         return bool(self.expires and self.expires.timestamp() < time.time())
 
     def _announce_revoked(self, reason: str, terminated: Any, signum: Any, expired: Any) -> None:
-        self.before_revoked(reason)
-        super()._announce_revoked(reason, terminated, signum, expired)
+        self.on_revoked(
+            reason, functools.partial(super()._announce_revoked, reason, terminated, signum, expired)
+        )
 
-    def before_revoked(self, reason: str) -> None:
-        """Act before the state REVOKED is stored and the message is acknowledged."""
+    def on_revoked(self, reason: str, announce: Callable[[], None]) -> None:
+        """Call ``announce``, which stores the state REVOKED and acknowledges the message."""
+        del reason
+        announce()
 
     def announce_revoked(self) -> None:
         """Store the REVOKED state, send the event and the signal, and acknowledge the message."""

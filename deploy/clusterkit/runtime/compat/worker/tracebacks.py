@@ -1,17 +1,13 @@
-"""Speeds up the copy of a traceback in billiard's ``ExceptionInfo``, the ``einfo`` of a failure or a retry.
+"""Speeds up the traceback of a failure or a retry, by doing once what never changes.
 
-For each frame, billiard lists the source position of every instruction of the frame's function: over a
-thousand tuples for Celery's tracer alone. The pool process then pickles them, and the main process unpickles
-them. A function's positions never change, so this module does each of those steps once per function.
+For each frame, billiard's ``ExceptionInfo`` lists the source position of every instruction of the frame's
+function: over a thousand tuples for Celery's tracer alone. Python then parses each frame's source line to
+place its carets, once for the ``einfo`` and once for the log.
 """
 
 from __future__ import annotations
 
-import copyreg
-import functools
-import io
-import pickle
-import zlib
+import traceback
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard import einfo
@@ -21,18 +17,8 @@ if TYPE_CHECKING:
 
 #: Functions that a process remembers. The positions of a function of 50 lines take about 30 KB.
 MAX_FUNCTIONS: Final = 256
-
-
-class _Positions(list[Any]):
-    """The source positions of one function, which all copies of its code object share."""
-
-    @functools.cached_property
-    def packed(self) -> bytes:
-        return zlib.compress(pickle.dumps(list(self)), level=1)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # The app may pickle an `einfo` for a process that does not have clusterkit.
-        return list, (list(self),)
+#: Formatted frames that a process remembers.
+_MAX_FRAMES: Final = 1_024
 
 
 def patch_code_copies() -> None:
@@ -47,8 +33,6 @@ def patch_code_copies() -> None:
             vars(self).update(entry[1])
             return
         read_code(self, code)
-        if hasattr(self, "_co_positions"):
-            self._co_positions = _Positions(self._co_positions)
         if len(known) >= MAX_FUNCTIONS:
             known.clear()
         known[id(code)] = code, dict(vars(self))
@@ -56,19 +40,28 @@ def patch_code_copies() -> None:
     code_class.__init__ = copy_code
 
 
-def dumps(outcome: object) -> bytes:
-    """Pickle ``outcome``, which contains an ``ExceptionInfo``, for another process of this worker node."""
-    stream = io.BytesIO()
-    pickler = pickle.Pickler(stream)
-    pickler.dispatch_table = {**copyreg.dispatch_table, _Positions: _pack}
-    pickler.dump(outcome)
-    return stream.getvalue()
+def patch_frame_texts() -> None:
+    """Patch `traceback` to format each place in the source once, unless it shows colours or variables."""
+    format_frame: Any = traceback.StackSummary.format_frame_summary
+    known: dict[tuple[Any, ...], str] = {}
 
+    def format_frame_summary(self: Any, frame_summary: Any, **options: Any) -> Any:
+        frame = frame_summary
+        if frame.locals or any(options.values()) or type(frame) is not traceback.FrameSummary:
+            return format_frame(self, frame, **options)
+        key = (
+            frame.filename,
+            frame.name,
+            frame.line,
+            frame.lineno,
+            frame.end_lineno,
+            frame.colno,
+            frame.end_colno,
+        )
+        if (text := known.get(key)) is None:
+            if len(known) >= _MAX_FRAMES:
+                known.clear()
+            text = known[key] = format_frame(self, frame, **options)
+        return text
 
-def _pack(positions: _Positions) -> tuple[Any, ...]:
-    return _unpack, (positions.packed,)
-
-
-@functools.lru_cache(MAX_FUNCTIONS)
-def _unpack(packed: bytes) -> Any:
-    return pickle.loads(zlib.decompress(packed))  # noqa: S301 - from our own pool process
+    traceback.StackSummary.format_frame_summary = format_frame_summary  # type: ignore[method-assign]

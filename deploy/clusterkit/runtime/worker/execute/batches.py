@@ -30,14 +30,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
 from celery.app.trace import fast_trace_task
-from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.log import get_logger
-from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.wire import Delivery
-from clusterkit.runtime.compat.internals import exception_of
-from clusterkit.runtime.compat.worker import prefork, task_log, tracebacks
+from clusterkit.runtime.compat.worker import prefork, task_log
 from clusterkit.runtime.compat.worker.request import (
     decoded_body,
     terminates_on_start,
@@ -45,7 +42,7 @@ from clusterkit.runtime.compat.worker.request import (
     was_revoked,
 )
 from clusterkit.runtime.core.config import profiles
-from clusterkit.runtime.worker.execute import fast_path
+from clusterkit.runtime.worker.execute import fast_path, runs
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.protocols import Settling
 from clusterkit.runtime.worker.settle import requeue
@@ -175,13 +172,11 @@ def run(
                 task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
                 outcome = (True, *fast_path.execute(job))
             else:
-                outcome = (True, job and fast_trace_task(*job), None)
+                outcome = (True, job and runs.in_pool_process(fast_trace_task, *job), None)
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
-            outcome = (False, ExceptionInfo(), None)
+            outcome = (False, runs.Failure(ExceptionInfo()), None)
         finally:
             task_log.succeeded.held = None
-        if not outcome[0] or (outcome[1] and outcome[1][0]):
-            outcome = _Failure(outcome)
         now = time.monotonic()
         if (
             slot is None
@@ -193,47 +188,12 @@ def run(
         if not _progress[slot].advance((pid, started, now, outcome, lines), first=not position):
             break
         prefork.limits.tasks -= 1
-        summaries.append(None if type(outcome) is _Failure else outcome[2])
+        summaries.append(outcome[2])
         earlier_lines += lines
         started = now
     is_plain = summaries and None not in summaries
     digest = (fast_path.total(summaries), "".join(earlier_lines), pid, started) if is_plain else None
     return now - first_started, outcome, lines, digest
-
-
-class _Failure:
-    """Wraps a failed task's outcome so that it can always be pickled and sent to the main process.
-
-    If the exception cannot be pickled or unpickled, the main process receives a substitute exception that
-    causes the same acknowledgement or rejection.
-    """
-
-    def __init__(self, outcome: Outcome) -> None:
-        self._outcome = outcome
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        returned, value, _ = self._outcome
-        info = value[1] if returned else value
-        error = exception_of(info)
-        stand_in: Exception = RuntimeError(safe_repr(error))
-        if isinstance(error, Reject):
-            stand_in = Reject(safe_repr(error.reason), error.requeue)  # type: ignore[attr-defined, unused-ignore]
-        elif isinstance(error, Retry | Ignore):
-            stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
-        try:
-            pickled = tracebacks.dumps(self._outcome)
-        except Exception:  # noqa: BLE001 - an exception's `__reduce__` may raise anything
-            pickled = b""
-        return _load_failure, (pickled, returned, stand_in, info.traceback)
-
-
-def _load_failure(pickled: bytes, returned: bool, stand_in: Exception, traceback: str) -> Any:  # noqa: FBT001
-    try:
-        return pickle.loads(pickled)  # noqa: S301 - from our own pool process
-    except Exception as error:  # noqa: BLE001 - an exception's constructor may raise anything
-        info = ExceptionInfo((type(stand_in), stand_in, error.__traceback__))
-        info.traceback = traceback
-        return returned, (1, info, None) if returned else info, None
 
 
 @dataclass(eq=False)

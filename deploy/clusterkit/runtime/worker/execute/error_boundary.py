@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
-from celery.app.trace import fast_trace_task
+from celery.app.trace import fast_trace_task, trace_task_ret
+from celery.concurrency import solo
 from celery.exceptions import BackendError
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests, task_ready
@@ -26,6 +27,7 @@ from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, prefork
 from clusterkit.runtime.compat.worker.consumer import intercept_jobs
 from clusterkit.runtime.compat.worker.request import decoded_body
+from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
 from clusterkit.runtime.worker.settle.failures import HardTimeLimit
 
@@ -86,9 +88,17 @@ class ErrorBoundary:
             if options.get(name):
                 options[name] = functools.partial(self._consumer.settle, request, options[name])
         pool = self._consumer.pool
-        if not pool.uses_semaphore:
+        is_task = target in {fast_trace_task, trace_task_ret}
+        if pool.uses_semaphore and is_task:
+            target, args = runs.in_pool_process, (target, *args)
+        elif not pool.uses_semaphore:
             if target is fast_trace_task:  # avoid decoding the body again
                 args = (*args[:3], decoded_body(request), None, None)
+            if is_task:
+                # A coroutine, whose request stands in for the pool, runs in the event loop's thread.
+                is_shared = pool.is_green or hasattr(request, "terminate_job")
+                owns = "process" if isinstance(pool, solo.TaskPool) else "" if is_shared else "thread"
+                target, args = runs.measured, (owns, target, *args)
             if hasattr(pool, "timeout"):  # gevent; the other pools here have no time limits
                 target, args = _call_with_limit, (options["timeout"] or pool.timeout, target, *(args or ()))
                 options["timeout"] = 0
@@ -131,8 +141,8 @@ class ErrorBoundary:
 
     def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
         """Cancel and return the requests that wait for a pool thread: all of them, or those in ``only``."""
-        runs = list(self._runs.items())
-        return [request for request, run in runs if (only is None or request in only) and run.cancel()]
+        known = list(self._runs.items())
+        return [request for request, run in known if (only is None or request in only) and run.cancel()]
 
     def should_requeue(self, error: BaseException) -> bool:
         """Return whether to requeue a message after ``error``, rather than dead-letter it."""

@@ -12,7 +12,7 @@ import functools
 import json
 import logging
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from json.encoder import encode_basestring_ascii as quoted
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -27,13 +27,14 @@ from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
 from clusterkit.runtime.contract import custom_properties, notices, priority_order
+from clusterkit.runtime.contract.attempts import FIELD, Attempt, State
 from clusterkit.runtime.contract.counters import Histogram, sender_of
-from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, SENT
+from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
-from clusterkit.runtime.core.store import history
+from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner
 from clusterkit.runtime.worker.receive import validation
-from clusterkit.runtime.worker.settle import deferral
+from clusterkit.runtime.worker.settle import deferral, ending
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -49,8 +50,8 @@ _resolved: Final = functools.cache(symbol_by_name)
 _EVENTS: Final = 3
 
 #: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
-#: its run time in seconds, its events as JSON, its history if it has one, and `sender_of` its message.
-Summary = tuple[str, str, float | None, float, str, history.Record | None, str | None]
+#: its run time in seconds, its events as JSON, and `sender_of` its message.
+Summary = tuple[str, str, float | None, float, str, str | None]
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -143,7 +144,7 @@ class FastPath(dict[str, Any]):
             if not delivery.is_logged:
                 task_log.received.log([message])
             arrived = time.time() - time.monotonic() + delivery.arrived
-            request.send_event("task-received", timestamp=arrived, **request.described())
+            request.send_event("task-received", timestamp=arrived)
         except Exception:
             logger.exception("cannot report the arrival of task %s[%s]", request.name, request.id)
         return request
@@ -199,6 +200,7 @@ class Call:
     payload: Any
     delivery_info: dict[str, Any]
     properties: dict[str, Any]
+    attempt: Attempt = field(init=False)
     events: tuple[str, str, str] | None = None
     """The JSON text of the task's events, around the values that are known only after it has run."""
 
@@ -233,6 +235,7 @@ def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[st
             hide_delay(delivery_info)  # a deferred message has no ETA
         call = Call(properties["application_headers"], payload, delivery_info, properties)
         check_immediate(call, name)
+        call.attempt = ending.received(call.headers, payload, tracer.node_name(), redelivered=False)
     except Exception:  # noqa: BLE001 - the usual path reports it
         return None
     return call
@@ -240,6 +243,7 @@ def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[st
 
 def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
     described = notices.described(call.headers, call.delivery_info.get("routing_key"))
+    described |= call.attempt.to_event()
     published = described.pop("published") or "null"
     common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
     clock = shared.clock + _EVENTS * position
@@ -268,31 +272,25 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         custom_properties.unpack(request, headers)
     if priority_order.HEADER in headers:
         priority_order.restore(request, headers)
-    name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
-    embed, attempt = call.payload[2] or {}, None
-    is_repeated = headers.get("retries") or ORIGIN in headers or DEFERRED in headers
-    if headers.get("group") or is_repeated or embed.get("chain") is not None:
-        attempt = history.Attempt(request | embed, tracer.node_name(), started)
-    result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
+    attempt = call.attempt
+    attempt.started = started = time.time()
+    attempt.waited = None if attempt.sent is None else max(started - attempt.sent, 0.0)
+    result = runs.in_pool_process(
+        fast_trace_task, headers["task"], headers["id"], request, call.payload, None, None
+    )
     failed, text, seconds = result
     if failed or seconds is None:
         return result, None
     events = ""
     if call.events:
         received, start, success = call.events
+        attempt.state, attempt.cpu, attempt.memory = State.SUCCESS, result.usage.cpu, result.usage.memory
         events = (
-            f"{received},{start}{started:.6f}}},"
-            f'{success}{time.time():.6f},"result":{quoted(text)},"runtime":{seconds}}}'
+            f"{received},{start}{started:.6f}}},{success}{time.time():.6f},"
+            f'"result":{quoted(text)},"runtime":{seconds},"{FIELD}":{json.dumps(attempt.to_event()[FIELD])}}}'
         )
-    return result, (
-        headers["task"],
-        name,
-        None if sent is None else max(started - sent, 0.0),
-        seconds,
-        events,
-        attempt.record("SUCCESS") if attempt else None,
-        sender_of(headers),
-    )
+    name = headers.get("shadow") or headers["task"]
+    return result, (headers["task"], name, attempt.waited, seconds, events, sender_of(headers))
 
 
 class Totals(NamedTuple):
@@ -304,7 +302,6 @@ class Totals(NamedTuple):
     """The waits and the run times by task name."""
     events: str
     """The events of all tasks, as JSON objects with commas between them."""
-    records: list[history.Record]
     senders: dict[tuple[str, str], int]
     """The number of tasks by `sender_of` and task name."""
 
@@ -314,31 +311,32 @@ def total(summaries: list[Summary]) -> Totals:
     names: dict[str, int] = {}
     durations: dict[str, tuple[Histogram, Histogram]] = {}
     senders: dict[tuple[str, str], int] = {}
-    for task, name, waited, seconds, _, _, sender in summaries:
+    for task, name, waited, seconds, _, sender in summaries:
         if sender is not None:
             senders[sender, task] = senders.get((sender, task), 0) + 1
         names[name] = names.get(name, 0) + 1
-        waits, runs = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
-        runs.add(seconds)
+        waits, run_times = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
+        run_times.add(seconds)
         if waited is not None:
             waits.add(waited)
     events = ",".join([summary[4] for summary in summaries if summary[4]])
-    return Totals(names, durations, events, [summary[5] for summary in summaries if summary[5]], senders)
+    return Totals(names, durations, events, senders)
 
 
 def check_immediate(message: Any, name: str) -> None:
     """Raise unless ``message`` is a valid call of task ``name`` that needs no special handling.
 
-    An ETA, an expiry, compression, a time limit and a dict as the body all need special handling. Such a
-    message must be decoded by the worker's main process rather than by a pool process.
+    An ETA, an expiry, compression, a time limit, a periodic task and a dict as the body all need special
+    handling. Such a message must be decoded by the worker's main process, not by a pool process.
     """
     validation.check(message)
     get = message.headers.get
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
-    if is_special or get("task") != name or isinstance(message.payload, dict):
+    if is_special or get(ENTRY) or get("task") != name or isinstance(message.payload, dict):
         raise ValueError(
             "no action is needed: the worker decodes this message in its main process, because the message"
-            " has an ETA, an expiry, compression, a time limit, a dict body or an unexpected task name"
+            " has an ETA, an expiry, compression, a time limit, a schedule entry, a dict body or an"
+            " unexpected task name"
         )
     if deferral.obstacle(current_app, name, message):
         raise ValueError("no action is needed: the worker's main process may defer this message")

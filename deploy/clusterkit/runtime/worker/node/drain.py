@@ -107,7 +107,7 @@ class Drain:
                     tracker.kill(spare=pid)
             for request in running:
                 logger.warning("stop timeout: task %s[%s] is requeued", request.name, request.id)
-                request.record_history("REQUEUED", "the node's stop timeout expired")
+                request.detail = "The node's stop timeout expired."
                 warn = functools.partial(logger.warning, "requeueing %s counts a delivery: %s", request.id)
                 republish.to_queue(request, consumer.pauses.queue_of(request), warn, started=True)
             consumer.keys.close()

@@ -1,4 +1,4 @@
-"""Writes a worker's task counters and pool usage (`contract.counters`) and task histories to the store."""
+"""Writes a worker's task counters and pool usage (`contract.counters`) and periodic runs to the store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from clusterkit.runtime.contract.counters import Report, counters
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.store import history
+from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util import host_capacity
 from clusterkit.runtime.worker.node import running, standstill
@@ -33,6 +33,8 @@ logger = get_logger(__name__)
 #: Timeout in seconds for each result store server. The main process is blocked meanwhile.
 _TIMEOUT: Final = 1.0
 _STARTED: Final = time.time()
+#: Seconds between writes of what cannot wait for a report: periodic runs, and the task of a solo node.
+_PROMPT_INTERVAL: Final = 0.5
 
 
 class _Consumer(Connected, PoolOwner, Protocol): ...
@@ -61,30 +63,25 @@ class Reporter:
             threading.Thread(target=self._run, name="reporter", daemon=True).start()
         elif consumer.timer is not None:  # an empty timer is falsy
             consumer.timer.call_repeatedly(counts.INTERVAL, self.report)
-            consumer.timer.call_repeatedly(history.INTERVAL, self._write_history)
+            consumer.timer.call_repeatedly(_PROMPT_INTERVAL, self._write_promptly)
 
     def _run(self) -> None:
         while True:
-            for _ in range(int(counts.INTERVAL / history.INTERVAL)):
-                time.sleep(history.INTERVAL)
-                self._write_history()
+            for _ in range(int(counts.INTERVAL / _PROMPT_INTERVAL)):
+                time.sleep(_PROMPT_INTERVAL)
+                self._write_promptly()
             self.report()
 
-    def _write_history(self) -> None:
-        long_ago = time.time() - history.LONG
-        for request in snapshot(active_requests):
-            # In degraded mode, requests are Celery's own, and have no history.
-            if not getattr(request, "history_attempt", True) and (request.time_start or long_ago) < long_ago:
-                request.record_history("STARTED")
-        history.flush(self._store, self._consumer.app.conf.clusterkit_cluster_file.result_expires)
+    def _write_promptly(self) -> None:
         if isinstance(self._consumer.pool, solo.TaskPool) and self._backoff.is_over():
             running.report_solo(self._store, self._consumer.hostname)
+        periodic_runs.flush(self._store)
 
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""
         now = time.monotonic()
         if self._store is not None:
-            self._write_history()
+            self._write_promptly()
         if self._store is None or (not final and now - self._reported_at < counts.INTERVAL / 2):
             return
         if not self._backoff.is_over():

@@ -28,6 +28,7 @@ from clusterkit.runtime.contract import custom_properties, parameters
 from clusterkit.runtime.contract.headers import (
     DEFERRED,
     DELIVERIES,
+    ENTRY,
     FIRST_SENT,
     ORIGIN,
     RELEASE,
@@ -255,6 +256,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),
     RELEASE: _none_or(_text),
+    ENTRY: _none_or(_text),
     parameters.HEADER: _none_or(_text),
     custom_properties.HEADER: _none_or(custom_properties.problem),
 }

@@ -18,12 +18,12 @@ from celery.utils.log import get_logger
 from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import parameters, workflow
+from clusterkit.runtime.contract.attempts import LONGEST_NAME
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED, RELEASE, TURN, Headers, extended
 from clusterkit.runtime.contract.parameters import Parameters
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, named
 from clusterkit.runtime.core.publish import sender
-from clusterkit.runtime.core.store import history
 from clusterkit.runtime.worker.settle import failed_tasks
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def defer(request: Any, reason: str) -> None:
     """Republish the message of ``request``, which has just arrived, with a delay."""
     message = request.message
     seconds = seconds_left(request.app, message.headers)
-    waited, reason = message.headers.get(DEFERRED) or 0, reason[: history.LONGEST]
+    waited, reason = message.headers.get(DEFERRED) or 0, reason[:LONGEST_NAME]
     if not waited:
         logger.warning(
             "Task %s[%s] is deferred for up to %d s: %s", request.name, request.id, seconds, reason
@@ -115,8 +115,7 @@ def defer(request: Any, reason: str) -> None:
     headers.pop(TURN, None)
     counters.incompatible(request.type, reason)
     counters.returns(named(message.delivery_info) or "", seconds)
-    request.record_history(history.DEFERRED, reason)
-    request.send_event("task-received", **request.described())
+    request.send_event("task-received")
     request.send_event("task-rejected", requeue=True, due=time.time() + seconds, detail=f"Deferred: {reason}")
     route = DELAY_EXCHANGE, delayed_key(seconds, message.delivery_info["routing_key"])
     request.acknowledged = True

@@ -25,14 +25,13 @@ from typing import TYPE_CHECKING, Any, Final
 import amqp
 from amqp.exceptions import MessageNacked
 from celery.concurrency import solo
-from celery.exceptions import Ignore, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu import Producer
 from kombu.utils.encoding import safe_repr
 
-from clusterkit.runtime.compat.internals import exception_of
-from clusterkit.runtime.compat.worker.request import BaseRequest, send_ack, send_reject
+from clusterkit.runtime.compat.amqp import confirms
+from clusterkit.runtime.compat.worker.request import send_reject
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.failure_record import FAILED, Failure, without_arguments
 from clusterkit.runtime.contract.headers import FAILURE, PRIORITY
@@ -45,9 +44,6 @@ from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.worker.settle import republish
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from billiard.einfo import ExceptionInfo
     from celery import Celery
     from kombu import Connection, Message
 
@@ -76,87 +72,40 @@ class BlockedError(Exception):
     """The broker is blocking publishers, or a recent publish timed out."""
 
 
-class KeptRequest(BaseRequest):
-    """A task request whose message is copied to the queue `celery.failed` if the task fails permanently."""
+def is_wanted(request: Any, error: BaseException | None) -> bool:
+    """Return whether to keep the message of a task that has failed with ``error``."""
+    is_expected = error is None or isinstance(error, request.task.throws or ()) or request.type in _NOT_KEPT
+    has_queue = isinstance(request.message.channel, amqp.Channel) and request.app.conf.get(
+        "clusterkit_cluster_file"
+    )
+    return bool(has_queue) and not is_expected
 
-    defer_ack: Callable[[Message], bool]
-    #: Whether Celery has reported a failure, rather than a retry or a success that was already stored.
-    has_failed: bool = False
-    #: Whether the message was deleted with its queue while the task ran.
-    is_orphan: bool = False
-    #: The task's stack at its hard time limit, or how its process died. No traceback shows these.
-    detail: str = ""
-    _is_kept: bool = False
 
-    def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
-        """Handle an exception of the task or of its pool process."""
-        error = exception_of(exc_info)
-        if options.get("return_ok") and not isinstance(error, Retry | Ignore):
-            self.has_failed = True  # a cold shutdown reports no failure
-        with self._keeping(error, exc_info.traceback):
-            return super().on_failure(exc_info, *args, **options)
+def keep(request: Any, error: BaseException, traceback: str, *, is_held: bool) -> None:
+    """Copy a failed task's message to `celery.failed`. If it ``is_held``, then acknowledge it."""
+    failure = describe(request, error, "\n".join(filter(None, (traceback, request.detail))))
+    keeper(request.app, request.hostname).keep(
+        _Entry(request, error, copy_of(request.message, failure), is_held)
+    )
 
-    def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
-        """Handle an expired time limit. If that fails the task, copy its message to `celery.failed`."""
-        with self._keeping(TimeLimitExceeded(timeout), ""):
-            super().on_timeout(soft, timeout)
 
-    @contextlib.contextmanager
-    def _keeping(self, error: BaseException, traceback: str) -> Iterator[None]:
-        """Wrap Celery's error handling, and copy the message to `celery.failed` if the task has failed.
-
-        Celery acknowledges the message before it reports a failure. That acknowledgement is postponed until
-        the copy is stored, so that a crash in between cannot lose the message.
-        """
-        if not (isinstance(self.message.channel, amqp.Channel) and self._is_wanted(error)):
-            yield
-            return
-        held: list[Message] = []
-
-        def hold(message: Message) -> bool:
-            held.append(message)
-            return True
-
-        defer_ack, self.defer_ack = self.defer_ack, hold
-        try:
-            yield
-        finally:
-            self.defer_ack = defer_ack
-            if self.has_failed and not self._is_kept and (held or self.is_orphan or not self.task.acks_late):
-                self._is_kept = True
-                text = "\n".join(filter(None, (str(traceback or ""), self.detail)))
-                copy = copy_of(self.message, self._describe(error, text))
-                keeper(self.app, self.hostname).keep(_Entry(self, error, copy, is_held=bool(held)))
-            elif held:
-                self.release()
-
-    def _is_wanted(self, error: BaseException) -> bool:
-        is_expected = isinstance(error, self.task.throws or ())
-        return bool(self.app.conf.get("clusterkit_cluster_file")) and not (
-            is_expected or self.type in _NOT_KEPT
-        )
-
-    def _describe(self, error: BaseException, traceback: str) -> Failure:
-        return Failure(
-            # Celery wraps an exception that cannot be pickled.
-            kind=str(getattr(error, "exc_cls_name", type(error).__name__)),
-            error=without_arguments(safe_repr(error))[:_LONGEST_ERROR],
-            traceback=size_limits.shortened(str(traceback or "")),
-            node=self.hostname,
-            queue=named(self.delivery_info) or "",
-            time=datetime.now(UTC).isoformat(),
-            release=os.environ.get("CLUSTERKIT_RELEASE", ""),
-        )
-
-    def release(self) -> None:
-        """Acknowledge the task's message, once it has been copied to `celery.failed` or needs no copy."""
-        if not self.defer_ack(self.message):
-            send_ack(self)
+def describe(request: Any, error: BaseException, traceback: str) -> Failure:
+    """Return the header that explains the failure of ``request``."""
+    return Failure(
+        # Celery wraps an exception that cannot be pickled.
+        kind=str(getattr(error, "exc_cls_name", type(error).__name__)),
+        error=without_arguments(safe_repr(error))[:_LONGEST_ERROR],
+        traceback=size_limits.shortened(traceback),
+        node=request.hostname,
+        queue=named(request.delivery_info) or "",
+        time=datetime.now(UTC).isoformat(),
+        release=os.environ.get("CLUSTERKIT_RELEASE", ""),
+    )
 
 
 @dataclass(frozen=True)
 class _Entry:
-    request: KeptRequest
+    request: Any
     error: BaseException | None
     """The task's exception; None if it was deferred."""
     copy: republish.Copy
@@ -352,6 +301,7 @@ class Keeper:
         if connecting.has_other_nodes(connection, cluster) or cluster.broker_name:
             give_up_at = min(give_up_at, time.monotonic() + _BROKER_TIMEOUT)
         with connecting.until(connection, give_up_at):
+            confirms.speed_up(connection.default_channel)
             Producer(connection.default_channel).publish(
                 copy.body, headers=copy.headers, timeout=TIMEOUT, confirm_timeout=TIMEOUT, **copy.options
             )

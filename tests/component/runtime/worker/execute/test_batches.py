@@ -19,7 +19,7 @@ from celery.worker import state
 
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
-from clusterkit.runtime.core.store import history, rejections
+from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.worker.execute import batches, revokes
 from clusterkit.runtime.worker.execute.batches import Progress
 from tests.support.fakes.steppedworker import TASKS, Start, Worker
@@ -333,16 +333,15 @@ def test_an_exception_that_cannot_be_unpickled_keeps_its_meaning(start: Start) -
     assert (type(reasons[0]), reasons[0].reason) == (Reject, "KeywordError(503)")
 
 
-def test_requests_get_the_frames_of_their_failures_and_share_the_source_positions(start: Start) -> None:
+def test_the_main_process_gets_the_frames_of_a_failure_only_if_a_signal_needs_them(start: Start) -> None:
     worker, infos = start(), list[Any]()
-    assert worker.batch("a b", a="fail", b="retry") == ["a", "b"]
+    assert worker.batch("a b", a="fail", b="reject") == ["a", "b"]
     for name in "ab":
         state.requests[name].on_success = lambda outcome: infos.append(outcome[1])
     worker.until(lambda: len(infos) == 2)
-    lines = [traceback.extract_tb(info.tb)[-1].line for info in infos]
-    assert lines == ['raise LookupError("no row")', 'raise Retry(exc=LookupError("no row"), when=5)']
-    failed, retried = (info.tb.tb_frame.f_code for info in infos)
-    assert failed._co_positions is retried._co_positions
+    failed, rejected = infos
+    assert (failed.tb, failed.traceback.splitlines()[-1]) == (None, "LookupError: no row")
+    assert traceback.extract_tb(rejected.tb)[-1].name == "step"
 
 
 @contextlib.contextmanager
@@ -361,9 +360,11 @@ def runtime_modules() -> Iterator[set[str]]:
 
 
 MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batches", "prefork", "counters"}
+#: The modules that measure a run, end its delivery and describe its attempt.
+MESSAGE_PATH |= {"runs", "ending", "attempts"}
 
 
-def test_a_parsed_message_crosses_at_most_eight_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_twelve_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")
@@ -371,10 +372,10 @@ def test_a_parsed_message_crosses_at_most_eight_runtime_modules(start: Start) ->
     with runtime_modules() as crossed:
         worker.send("c d e")
         worker.settled("c d e")
-    assert crossed <= MESSAGE_PATH
+    assert crossed <= MESSAGE_PATH | {"request"}
 
 
-def test_a_message_on_the_fast_path_crosses_only_five_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_six_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -400,20 +401,22 @@ def test_a_message_on_the_fast_path_crosses_only_five_more_modules(
             batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
-    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "wrappers", "watchdog"}
+    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "tracer", "soft_limit", "wrappers", "watchdog"}
 
 
-def test_the_fast_path_records_the_history_of_a_group_member_or_a_replay_and_not_of_a_plain_task(
+def test_the_fast_path_reports_one_measured_attempt_for_each_task(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
     worker = start()
-    history.pending.clear()
+    monkeypatch.setattr(worker.consumer, "flush_events", lambda: None)
     with worker.fast_path() as deliver:
-        deliver("a member1 b member2 c replayed")
-        worker.until(lambda: worker.consumer.fast_path_count == 6)
-    assert [record[0][0] for record in history.pending] == ["task:member1", "task:member2", "task:replayed"]
-    assert ("members:group:group", "member2", history.SUCCEEDED) in history.pending[1]
+        deliver("a member1 b periodic")
+        worker.until(lambda: worker.consumer.fast_path_count == 3)
+    (plain,), (member,) = worker.attempts("b"), worker.attempts("member1")
+    assert (plain.state, plain.links, member.links) == ("SUCCESS", (), (("group", "group", "", 0, 0),))
+    assert None not in (plain.started, plain.runtime, plain.cpu, plain.memory)
+    assert "periodic" not in worker.runs  # left to the main process, which records its outcome
 
 
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:

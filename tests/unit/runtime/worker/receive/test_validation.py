@@ -85,6 +85,7 @@ WRONG: dict[str, list[Any]] = {
     "clusterkit-first-sent": ["now", -1],
     "clusterkit-origin": ["now", -1],
     "clusterkit-release": [5],
+    "clusterkit-entry": [5],
     "clusterkit-parameters": [5],
     "clusterkit-deferred": ["1", -1],
     "clusterkit-properties": [{"user": 1}, "[1]", "{", '{"a": {"__type__": "uuid", "__value__": 1}}'],

@@ -16,7 +16,7 @@ from clusterkit.runtime.core.store.rejections import Recorder
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import for_replay
-from clusterkit.runtime.worker.settle.failed_tasks import KeptRequest, copy_of
+from clusterkit.runtime.worker.settle.failed_tasks import copy_of, describe
 from tests.unit.runtime.core.store.test_rejections import message, recorder
 
 
@@ -38,7 +38,7 @@ def test_a_failure_omits_the_arguments_in_max_retries_exceeded(argument: str) ->
     request: Any = SimpleNamespace(hostname="cpu@h1", delivery_info={"routing_key": "cpu"})
     error, later = exhausted_retries(argument), LookupError("raised later")
     later.__cause__ = error
-    failure = KeptRequest._describe(request, error, "".join(traceback.format_exception(later)))
+    failure = describe(request, error, "".join(traceback.format_exception(later)))
     assert "s3cret" not in str(failure)
     assert failure.error.endswith("retry unit.retry[1]")
     assert "LookupError: raised later" in failure.traceback
