@@ -9,6 +9,7 @@ import contextlib
 import functools
 import json
 import math
+import threading
 import time
 import zlib
 from collections.abc import Iterator
@@ -157,6 +158,33 @@ def test_keeps_the_original_if_the_copy_is_not_confirmed(way: str, fault: str, m
     assert way != "pause" or mover.problems
     mover.disconnect()
     assert mover.take(WAYS[way].stays_in).body == BODY
+
+
+@pytest.mark.parametrize("fault", ["", *OF_A_PUBLISH])
+def test_a_burst_of_failures_is_copied_together_or_else_one_by_one(
+    worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    keeper, collect, arrived = worker.keeper, worker.keeper._collect, threading.Event()
+    worker.fail()
+    monkeypatch.setattr(failed_tasks, "_BURST_GAP", WAIT_TIMEOUT)
+    monkeypatch.setattr(keeper, "_collect", lambda: arrived.wait(WAIT_TIMEOUT) and collect())
+    if fault == "withheld_confirm":
+        monkeypatch.setattr(failed_tasks, "_BROKER_TIMEOUT", 0.2)
+        monkeypatch.setattr(failed_tasks, "TIMEOUT", 0.2)
+    ids = []
+    for _ in range(3):
+        ids.append(worker.put(QUEUE, "fail"))
+        worker.start(worker.fetch())
+    faults.tap.events.clear()
+    with getattr(faults, fault)(FAILED) if fault else contextlib.nullcontext():
+        arrived.set()
+        worker.settle()
+    settled = [event for event in faults.tap.settled if event != "confirm"]
+    assert settled == ["reject" if fault else "ack"] * 3
+    if not fault:
+        assert keeper._burst._tag == 3
+        assert "confirm" not in faults.tap.settled[faults.tap.settled.index("ack") :]
+    assert worker.take(DEAD_LETTERS if fault else FAILED, ids[-1]).body == BODY
 
 
 @pytest.mark.parametrize("way", ["fail", "pause"])

@@ -79,6 +79,44 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     return _SENT
 
 
+class Burst:
+    """A channel of a py-amqp ``connection`` whose ``basic_publish`` does not wait for the confirm.
+
+    After any error, drop the connection.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self.channel: Any = connection.channel()
+        self.channel.confirm_select()
+        self.channel.basic_publish = self._publish
+        self.channel.events["basic_ack"].add(self._on_ack)
+        self.channel.events["basic_nack"].add(functools.partial(_raise_if_nacked, spec.Basic.Nack))
+        self._tag = 0
+        self._unconfirmed: set[int] = set()
+
+    def _publish(self, msg: Any, *, timeout: float, **route: Any) -> None:
+        connection = self.channel.connection
+        arguments = _arguments(
+            *(route[name] for name in ("exchange", "routing_key", "mandatory", "immediate"))
+        )
+        self._tag += 1
+        self._unconfirmed.add(self._tag)
+        with connection.transport.having_timeout(timeout):
+            connection.frame_writer(
+                _METHOD, self.channel.channel_id, spec.Basic.Publish, arguments, _Content(msg)
+            )
+
+    def _on_ack(self, tag: int, multiple: bool) -> None:  # noqa: FBT001
+        self._unconfirmed = {
+            other for other in self._unconfirmed if other > tag or (other < tag and not multiple)
+        }
+
+    def wait(self, timeout: float) -> None:
+        """Wait until the broker has confirmed every message. Raise if it refuses or returns one."""
+        while self._unconfirmed:
+            self.channel.connection.drain_events(timeout=timeout)
+
+
 def _receive(transport: Any) -> Any:
     try:
         return transport._quick_recv(_ACK_FRAME.size)

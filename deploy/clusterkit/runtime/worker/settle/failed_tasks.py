@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
+import math
 import os
 import threading
 import time
@@ -62,6 +64,10 @@ _TEMPORARY: Final = (OSError, amqp.ConnectionError, MessageNacked)
 _IDLE: Final = 30.0
 #: Seconds that a fork waits for the thread. A thread that takes longer is waiting for the network.
 _FORK_WAIT: Final = 0.1
+#: While failures follow each other within `_BURST_GAP` seconds, the thread collects copies for as long as one
+#: arrives every `_BURST_WAIT` seconds, and publishes them together. The broker then syncs its disk once. The
+#: limit is low, because a broker that fails meanwhile may store each of these copies twice.
+_BURST_GAP, _BURST_WAIT, _BURST_SIZE = 0.05, 0.01, 16
 #: Characters kept of an exception's ``repr``. All headers must fit in one frame of 128 KiB.
 _LONGEST_ERROR: Final = 1_000
 #: Nobody would receive the result of a second run of these tasks.
@@ -147,6 +153,8 @@ class Keeper:
         self._working = threading.RLock()
         self._thread: threading.Thread | None = None
         self._connection: Connection | None = None
+        self._burst: confirms.Burst | None = None
+        self._confirmed_at = -math.inf
         self._is_blocked = False
         self._backoff = Backoff()
 
@@ -200,22 +208,60 @@ class Keeper:
             with self._changed:
                 idle = _IDLE if self._connection and not self._is_blocked else None
                 has_work = self._changed.wait_for(lambda: self._entries, idle)
+            burst = self._collect() if has_work else []
             with self._working:
                 if not has_work:
                     self._close()
                     continue
-                entry = self._next()
-                try:
-                    if entry:
-                        self._settle(entry)
-                except Exception:  # the connection is lost, so the broker redelivers the message
-                    logger.exception("cannot settle the message of a failed task")
+                is_stored = self._store_together(burst)
+                entries = burst if is_stored else list(filter(None, [self._next()]))
+                for entry in entries:
+                    try:
+                        (self._acknowledge if is_stored else self._settle)(entry)
+                    except Exception:  # the connection is lost, so the broker redelivers the message
+                        logger.exception("cannot settle the message of a failed task")
             with self._changed:
-                if entry:
+                for entry in entries:
                     self._entries.remove(entry)
+                if entries:
                     self._changed.notify_all()
                 else:
                     self._changed.wait(_RETRY_INTERVAL)
+
+    def _collect(self) -> list[_Entry]:
+        """Return the oldest failures, if the broker has only just confirmed a copy."""
+        if self._waits or time.monotonic() - self._confirmed_at > _BURST_GAP:
+            return []
+        count = 0
+        while count < len(self._entries) < _BURST_SIZE:
+            count = len(self._entries)
+            time.sleep(_BURST_WAIT)
+        with self._changed:
+            oldest = itertools.islice(self._entries, _BURST_SIZE)
+            return list(
+                itertools.takewhile(lambda entry: not (entry.is_deferred or entry.is_requeued), oldest)
+            )
+
+    def _store_together(self, entries: list[_Entry]) -> bool:
+        """Return whether the broker has confirmed all copies. If not, `_settle` deals with the cause."""
+        connection = self._connection
+        if not (entries[1:] and connection and connection.connected) or self._is_blocked:
+            return False
+        try:
+            with connecting.until(connection, time.monotonic() + _BROKER_TIMEOUT):
+                if not (self._burst and self._burst.channel.connection is connection.connection):
+                    self._burst = confirms.Burst(connection.connection)
+                producer = Producer(self._burst.channel)
+                for copy in (entry.copy for entry in entries):
+                    producer.publish(copy.body, headers=copy.headers, timeout=TIMEOUT, **copy.options)
+                self._burst.wait(TIMEOUT)
+        except Exception as error:  # noqa: BLE001
+            self._confirmed_at = -math.inf
+            if not isinstance(error, BlockedError):
+                self._leave_broker()
+            return False
+        self._confirmed_at = time.monotonic()
+        return True
 
     def _next(self) -> _Entry | None:
         """Return the oldest entry that need not wait for the broker, if there is one.
@@ -285,6 +331,7 @@ class Keeper:
                 time.sleep(_RETRY_INTERVAL)
             else:
                 self._backoff.reset()
+                self._confirmed_at = time.monotonic()
                 return
         raise ConnectionError("the channel of the original message is closed")
 
