@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -21,7 +20,6 @@ import psycopg
 import yaml
 from supervisor.xmlrpc import SupervisorTransport
 
-from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.benchmarks.processes import MeasureError, running
 from tests.benchmarks.scene import ROOT
 from tests.support.servers.ports import free_ports
@@ -50,9 +48,6 @@ class System:
     environment: dict[str, str]
     processes: Groups
     """By kind. The group `all` covers every process of the system, with the others' too."""
-    broker_url: str
-    flower_url: str
-    """With the login."""
 
 
 @dataclass(frozen=True)
@@ -160,18 +155,7 @@ def _deployed(name: str, checkout: Path, shared: _Shared) -> System:
     }
     transport.close()
     environment = shared.environment | {"CLUSTERKIT_CONFIG": str(home / "client.json")}
-    broker = ClusterFile.load(home / "operator.json").broker_url
-    options = (home / "flower" / "flower.py").read_text(encoding="utf-8")
-    ((port, login),) = re.findall(r'port = (\d+)\nbasic_auth = \["(.*?)"', options)
-    flower = f"http://{login}@127.0.0.1:{port}"
-    return System(
-        name,
-        home / "releases" / "current" / "venv" / "bin" / "python",
-        environment,
-        processes,
-        broker,
-        flower,
-    )
+    return System(name, home / "releases" / "current" / "venv" / "bin" / "python", environment, processes)
 
 
 @contextlib.contextmanager
@@ -208,8 +192,7 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
                 "Flower": [flower],
                 "PostgreSQL": shared.database,
             }
-            url = f"http://stock:stock@127.0.0.1:{flower_port}"
-            yield System(STOCK, kit.python, environment, processes, environment["EVERYDAY_VALKEY"], url)
+            yield System(STOCK, kit.python, environment, processes)
 
 
 def _wait_for(log: Path, text: str, times: int) -> None:
