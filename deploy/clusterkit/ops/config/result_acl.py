@@ -100,7 +100,7 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "flower",
-        "Reads results, task histories, metrics and the reasons of dead letters, revokes and aborts tasks,"
+        "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks,"
         " samples the names, sizes and ages of all keys",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"

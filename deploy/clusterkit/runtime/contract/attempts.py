@@ -40,7 +40,7 @@ class State(StrEnum):
     FAILURE = "FAILURE"
     REVOKED = "REVOKED"
     IGNORED = "IGNORED"
-    """The task raised `Ignore` without having stored a final state."""
+    """The task raised `Ignore`. It may have stored a final state itself."""
     RETRY = "RETRY"
     REQUEUED = "REQUEUED"
     DEFERRED = "DEFERRED"

@@ -37,7 +37,7 @@ EXECUTIONS: Final = "clusterkit:executions:"
 REJECTIONS: Final = f"{EXECUTIONS}rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.
 SETTLED: Final = f"{EXECUTIONS}deaths:"
-#: Prefix of the records of attempts and workflows (`core.store.history`).
+#: Prefix of the attempts that releases of 1.0.0rc2 record. A rollback to one needs the ACL rules for it.
 HISTORY: Final = f"{EXECUTIONS}history:"
 #: Prefix of the lists of a schedule entry's latest runs (`core.store.periodic_runs`).
 RUNS: Final = f"{EXECUTIONS}runs:"
