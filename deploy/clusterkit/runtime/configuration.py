@@ -25,7 +25,7 @@ from clusterkit.runtime.core.builtin import calls, drill, errbacks, probe, stock
 from clusterkit.runtime.core.config import app_choices, json_log
 from clusterkit.runtime.core.config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
 from clusterkit.runtime.core.config.memory_file import MemoryFile
-from clusterkit.runtime.core.publish import groups
+from clusterkit.runtime.core.publish import chord_bodies, groups
 from clusterkit.runtime.core.publish.control import Control
 from clusterkit.runtime.core.publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime.core.store import backend
@@ -84,7 +84,7 @@ def configure(app: Celery) -> Celery:
     """
     probe.register(app)
     calls.register(app)
-    errbacks.register(app)
+    errbacks.register(app, chord_bodies.guarded)
     return attach(app, with_drills=True)
 
 

@@ -36,6 +36,7 @@ def held(value: Any) -> None:
 def hold(**_: Any) -> None:
     """Make the first delivery of a task wait to send `held`, as it does while the broker restarts."""
     # There is no current task while a skipped duplicate sends the body.
-    if current_task and not current_task.request.delivery_info["redelivered"]:
+    is_own = current_task and not current_task.name.startswith("clusterkit.")
+    if is_own and not current_task.request.delivery_info["redelivered"]:
         _record("holding")
         time.sleep(3_600)

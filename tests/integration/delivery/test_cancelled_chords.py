@@ -27,7 +27,7 @@ pytestmark = pytest.mark.live_services()
 @pytest.mark.parametrize(
     ("pool", "backend"),
     [
-        ("prefork", "cluster"),
+        pytest.param("prefork", "cluster", marks=pytest.mark.long),
         ("prefork", "app"),
         pytest.param("gevent", "cluster", marks=pytest.mark.long),
     ],

@@ -6,16 +6,26 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
+from celery import Celery
+from celery.app.task import Context
 from redbeat import RedBeatSchedulerEntry
 
+from clusterkit.ops.health import facts, status
+from clusterkit.ops.health.doctor import retention
+from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.monitor.exporter import Certificates
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.metrics import Metrics
 from clusterkit.runtime.monitor.queues import health
+from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 
@@ -85,3 +95,32 @@ def test_reports_a_failing_periodic_task_and_then_new_nodes_whose_new_task_hangs
     for _ in range(20):
         app.send_task(WORK, ["", 3_600], queue="io")
     wait_for_report(cluster, site, "queue io has stalled", "clusterkit_queue_stalled", "io")
+
+
+@pytest.mark.gate
+def test_names_a_chord_that_is_overdue_or_can_no_longer_finish(cluster: LiveCluster, site: Site) -> None:
+    app: Any = Celery("worker", set_as_current=False)
+    backend.attach(app, cluster.file("worker"))
+    for name in ("overdue", "expired"):  # each is counted by a process that dies, and no node runs
+        app.backend.set_chord_size(name, 1)
+        request = Context(id="part", group=name, chord=app.signature("total", task_id=f"{name}-body"))
+        state = ChordState(app.backend, name, is_ordered=True)
+        assert app.backend.count_chord_part(state, request, "SUCCESS", 1)
+    assert not [problem for problem in site.problems() if "chord" in problem]
+    store = app.backend.client
+    store.zadd(chord_records.INDEX, dict.fromkeys(("overdue", "expired"), store.time()[0] - 600))
+    store.delete(chord_records.key("expired"))
+    try:
+        collected = facts.query(cluster.model, lambda: Hosts(()), doctor=True)
+        for problems in (
+            site.problems(),
+            status.judge(collected).problems,
+            [finding.what for finding in retention.chord_stuck.check(collected)],
+        ):
+            overdue, expired = (problem for problem in problems if "chord" in problem)
+            assert "total[overdue-body]" in overdue
+            assert "can no longer finish, because the count expired" in expired
+        metrics = Metrics(site.store, site.broker, site.file.queues, Certificates(site.store))
+        assert ("clusterkit_chords_overdue", (), (2,)) in metrics.values()
+    finally:
+        store.delete(chord_records.INDEX)

@@ -421,6 +421,15 @@ def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
         status,
     )
     yield Alert(
+        "ClusterkitChordOverdue",
+        "ticket",
+        "clusterkit_chords_overdue > 0",
+        "5m",
+        "chords do not finish",
+        "The body or the error callbacks of {{ $value }} chords are overdue.",
+        status,
+    )
+    yield Alert(
         "ClusterkitPeriodicTaskFails",
         "ticket",
         f"max_over_time(clusterkit_schedule_failed_runs[5m]) >= {FAILED_RUNS}",

@@ -105,7 +105,7 @@ _ROLES: Final = (
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange +lrange)"
-        f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange)"
+        f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
         _FIND_MASTER,
     ),

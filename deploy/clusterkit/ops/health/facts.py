@@ -35,6 +35,7 @@ from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, timetable
+from clusterkit.runtime.monitor.queues import health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -135,6 +136,7 @@ class Facts:
     clocks: dict[str, int] = field(default_factory=dict)
     """Worker node -> the seconds by which its clock is ahead of this machine's, if it reports that."""
     recent_hangs: tuple[hangs.Hang, ...] = ()
+    stuck_chords: tuple[health.Problem, ...] = ()
     failed_jobs: tuple[Finding, ...] = ()
     """The services that run, but do not do their job, and remarks on the task history."""
     rotations: tuple[Finding, ...] = ()
@@ -407,6 +409,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
                 cluster, store, existing.recorded(cluster).store_replicas, doctor=doctor
             ).checks,
             "recent_hangs": hangs.read(store),
+            "stuck_chords": tuple(health.of_chords(store)),
             "failed_runs": timetable.failures(store),
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: report for node, report in counters.read(store).items() if not report.final},

@@ -1,4 +1,4 @@
-"""Report a result store that is damaged, full or filling, in the same words for status and doctor."""
+"""Report a result store that is damaged, full or filling, and its stuck chords, for status and doctor."""
 
 from __future__ import annotations
 
@@ -86,6 +86,16 @@ def _damage_remedy(facts: Facts, host: str) -> str:
         f" effect of a power cut. Otherwise, salvage the data before the damage as the guide shows, or {move}"
         f" to start without results, revokes and the schedule's changes; then run `{problems.up(cluster)}`"
     )
+
+
+def of_chords(facts: Facts) -> list[Finding]:
+    """Return the problems of the chords that are overdue, or can no longer finish."""
+    fixes = {
+        "overdue": "check that the header's queue has a worker node and is not paused, and that the body's"
+        f" queue is not full: `{facts.cluster.command('queue list')}`",
+        "expired": f"run `{problems.up(facts.cluster)}`, then send each chord again",
+    }
+    return [Finding(problem.what, fixes[problem.name], blocks=False) for problem in facts.stuck_chords]
 
 
 def _usage(facts: Facts) -> float:

@@ -174,8 +174,8 @@ PATCHES: Final = (
     ),
     Patch(
         "results.chord_cleanup:patch_chord_cleanup",
-        fixes="A chord loses its body or its error callbacks if its last header task is cancelled while it"
-        " sends them, as when the broker restarts.",
+        fixes="With the app's own Redis backend, a chord loses its body or its error callbacks if its last"
+        " header task is cancelled while it sends them, as when the broker restarts.",
         versions="Celery 5.7",
         roles=Role.WORKER,
         requires=()

@@ -49,5 +49,7 @@ RATES: Final = f"{EXECUTIONS}rate:"
 RUN_TIMES: Final = f"{EXECUTIONS}longest:"
 #: Prefix of the lists of a message's deliveries that a worker requeued.
 REQUEUED: Final = f"{EXECUTIONS}requeued:"
+#: Prefix of the records of unfinished chords (`chord_records`).
+CHORDS: Final = f"{EXECUTIONS}chords:"
 #: The sorted set of blocked event loops and watchdog kills, by time (`hangs`).
 HANGS: Final = f"{EXECUTIONS}hangs"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from clusterkit.runtime.contract import counters, pauses, schedule_keys
+from clusterkit.runtime.contract import chord_records, counters, pauses, schedule_keys
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
@@ -205,6 +205,11 @@ METRICS: Final[dict[str, Metric]] = {
         "Number of failed tasks that can be kept before the oldest are dropped: `failed_max_length`, or fewer"
         " if tasks of the current average size reach `failed_max_mib` first.",
     ),
+    "clusterkit_chords_overdue": Metric(
+        "gauge",
+        (),
+        "Number of chords whose body or error callbacks should have been sent more than 2 minutes ago.",
+    ),
     "clusterkit_scheduler_up": Metric("gauge", (), "1 if a scheduler is active."),
     "clusterkit_schedule_failed_runs": Metric(
         "gauge",
@@ -295,6 +300,7 @@ class Metrics:
         expected = counters.expected(self._store)
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
+        yield "clusterkit_chords_overdue", (), (len(chord_records.due(self._store, chord_records.OVERDUE)),)
         for entry, runs in timetable.failures(self._store).items():
             yield "clusterkit_schedule_failed_runs", (readable(entry),), (runs,)
         yield from self._of_queues(queues, reports.values())

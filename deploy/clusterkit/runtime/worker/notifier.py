@@ -42,6 +42,7 @@ from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import periodic_runs, rejections, settled
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
+from clusterkit.runtime.worker import reconciler
 from clusterkit.runtime.worker.receive import validation
 
 if TYPE_CHECKING:
@@ -191,6 +192,10 @@ class Backend(results.Backend):
         del traceback
         errbacks.send(self, request, exc, queue=_current.queue)
 
+    def send_chord_body(self, *_: Any) -> bool:
+        """Leave the chord to the reconciler, because this process lacks the app's routes and serializers."""
+        raise OperationalError("only a worker can send the body")
+
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
         """Return Celery's result metadata, plus the number of times that the task was dead-lettered."""
         return {**super().result_meta(*args, **options), settled.MARK: _current.times}
@@ -306,8 +311,12 @@ class Notifier:
                 internals.fail_dependents(backend, request, error, notification.state)
             self._report(notification, error, rejection)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
-        elif _has_failed_before(backend.client, notification.death):
-            self._report(notification, error, rejection)
+        else:
+            if request.chord and not _needs_app(self._app, request, message):
+                # An earlier delivery has stored an outcome, but may have died before it was counted.
+                backend.on_chord_part_return(request, notification.state, error)
+            if _has_failed_before(backend.client, notification.death):
+                self._report(notification, error, rejection)
         with _bookkeeping():
             settled.settle(backend.client, notification.death)
 
@@ -473,7 +482,7 @@ def _exit_with_worker(stop: threading.Event) -> None:
 
 
 def main(app: Celery, node: str, settings: str) -> None:
-    """Report dead-lettered tasks as failed, until the main process of the worker `node` exits.
+    """Report dead-lettered tasks and reconcile chords, until the main process of the worker `node` exits.
 
     This process does not import the user's app: ``app`` has none of its tasks, and ``settings`` is its
     `expiry_settings` as JSON.
@@ -487,6 +496,7 @@ def main(app: Celery, node: str, settings: str) -> None:
     app.conf.update(json.loads(settings))
     stop = threading.Event()
     threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
+    threading.Thread(target=lambda: reconciler.run(app.backend, stop), daemon=True).start()
     Consumer(app, Notifier(app, node), stop).run()
     announcer.finish()
     os._exit(0)  # threads may be blocked on an unreachable store or broker

@@ -27,9 +27,9 @@ from clusterkit.runtime.compat.worker import soft_limit, tracer
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config import task_keys
+from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
-from clusterkit.runtime.worker import chord_bodies
 from clusterkit.runtime.worker.admit import unique
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.receive import duplicates, redelivery

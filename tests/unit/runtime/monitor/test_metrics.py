@@ -46,6 +46,7 @@ def samples(
     store: Any = SimpleNamespace(
         get=lambda _: json.dumps({"nodes": nodes, "external": external or {}, "servers": STORES}),
         exists=lambda _: 1,
+        zrange=lambda *_, **__: [],
         mget=lambda keys: [b"2" if key.endswith("expired") else None for key in keys],
     )
     info: dict[str, Any] = {"used_memory": 7, "maxmemory": 9, "connected_slaves": 3}

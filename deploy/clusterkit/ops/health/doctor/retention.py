@@ -49,6 +49,12 @@ def store_nearly_full(facts: Facts) -> Iterator[Finding]:
     yield from store_problems.of_filling(facts)
 
 
+@rule(Severity.DANGER, "docs/promises.md#chords")
+def chord_stuck(facts: Facts) -> Iterator[Finding]:
+    """Report chords whose body or error callbacks are overdue, or that can no longer finish."""
+    yield from store_problems.of_chords(facts)
+
+
 @rule(Severity.WARNING, "Celery 5.7, celery/beat.py: the scheduler sends unknown tasks by name")
 def schedule_target_missing(facts: Facts) -> Iterator[Finding]:
     """Report schedule entries that name a nonexistent task or queue, and therefore fail on every run."""

@@ -17,7 +17,7 @@ from celery.backends.base import KeyValueStoreBackend
 from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.contract.store_keys import REJECTIONS, REVOKED, SETTLED
+from clusterkit.runtime.contract.store_keys import CHORDS, REJECTIONS, REVOKED, SETTLED
 from clusterkit.runtime.core.store.replication import wait_for_replica
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
@@ -31,7 +31,7 @@ _GROUP: Final = KeyValueStoreBackend.group_keyprefix
 #: The common prefix of those two.
 _CELERY: Final = "celery-task"
 #: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
-_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED)
+_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED, CHORDS)
 _BATCH_SIZE: Final = 200
 #: The number of group ids that a message lists.
 _SHOWN: Final = 5

@@ -1,4 +1,4 @@
-"""Subclasses that make the Redis backend of Celery 5.5 and 5.6 safe for redeliveries and threads."""
+"""Subclasses that make the Redis backend of Celery 5.5 and 5.6 fail whole chords, and safe for threads."""
 
 from __future__ import annotations
 
@@ -6,94 +6,20 @@ import contextlib
 import selectors
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from celery import uuid
 from celery.backends import redis as celery_redis
 from celery.canvas import group, maybe_signature
-from celery.exceptions import ChordError
-from celery.result import allow_join_result
-from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat.results import dependents
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-logger = get_logger(__name__)
-
-#: Suffixes of a chord's keys: results, added parts, size, counted parts, saved group, claim. They hold the
-#: same data as in Celery 5.7, because nodes of two versions share a chord during a release.
-_KEYS: Final = (".j", ".t", ".s", ".d", "", ".c")
-#: Counts a header task once, and lets one process claim a complete chord. `Backend.on_chord_part_return`
-#: lists the arguments.
-COUNT_PART: Final = """
-if redis.call('GET', KEYS[6]) == 'done' then return {0, 0, 0, 0} end
-local is_new = redis.call('SADD', KEYS[4], ARGV[1] .. ':' .. ARGV[4]) == 1
-local finished
-if ARGV[3] == '1' then
-  if is_new then redis.call('ZADD', KEYS[1], ARGV[4], ARGV[2]) end
-  finished = redis.call('ZCOUNT', KEYS[1], '-inf', '+inf')
-else
-  finished = is_new and redis.call('RPUSH', KEYS[1], ARGV[2]) or redis.call('LLEN', KEYS[1])
-end
-for key = 1, 5 do
-  local seconds = ARGV[key < 5 and 5 or 6]
-  if seconds ~= '0' then redis.call('EXPIRE', KEYS[key], seconds) end
-end
-local added, size = unpack(redis.call('MGET', KEYS[2], KEYS[3]))
-local is_complete = size and finished == size + (added or 0)
-return {finished, added, size, is_complete and redis.call('SET', KEYS[6], ARGV[8], 'NX', 'EX', ARGV[7]) and 1}
-"""
-#: Seconds for which a claim lasts, and for which a finished chord ignores duplicates. Both as in Celery 5.7.
-_CLAIM_EXPIRES, _DONE_EXPIRES = 21, 300
+    from collections.abc import Iterator
 
 
 class Backend(celery_redis.SentinelBackend):
-    """A result backend that counts each header task of a chord once, even if the task runs again.
-
-    Celery counts a task twice if a rerun has a different result, so the chord's body starts early or never.
-    """
-
-    count_chord_part: Callable[..., Any]
-
-    def on_chord_part_return(self, request: Any, state: str, result: Any, *_: Any, **__: Any) -> None:
-        """Count a finished header task. After the last one, send the chord's body or fail the chord."""
-        if not (request.id and request.group):
-            return
-        keys = [self.get_key_for_group(request.group, suffix) for suffix in _KEYS]
-        outcome = self.encode([1, request.id, state, self.encode_result(result, state)])
-        index = "+inf" if request.group_index is None else request.group_index
-        expires, ordered = self.expires or 0, int(bool(self._chord_zset))
-        args = [request.id, outcome, ordered, index, expires, expires, _CLAIM_EXPIRES, uuid()]
-        finished, *_counts, claimed = self.count_chord_part(keys, args)
-        if not claimed:
-            return
-        body = maybe_signature(request.chord, app=self.app)
-        try:
-            if (values := self._header_values(request.group, finished)) is not None:
-                body.delay(values)
-        except Exception as error:
-            logger.exception("Chord %r failed", request.group)
-            failure = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
-            self.chord_error_from_stack(body, failure)
-        with self.client.pipeline() as pipe:
-            pipe.delete(*keys[:4]).set(keys[5], "done", ex=_DONE_EXPIRES).execute()
-
-    def _header_values(self, group_id: str, count: int) -> Any:
-        """Return the results of a chord's header, or None if another process has finished the chord."""
-        nested = self.restore_group(group_id)  # saved only if the header contains groups
-        if nested is not None:
-            nested.on_ready()
-            with allow_join_result():
-                return nested.join_native(timeout=self.app.conf.result_chord_join_timeout)
-        read = self.client.zrange if self._chord_zset else self.client.lrange
-        stored = read(self.get_key_for_group(group_id, ".j"), 0, -1)
-        return (
-            [self._unpack_chord_result(encoded, self.decode) for encoded in stored]
-            if len(stored) >= count
-            else None
-        )
+    """A result backend that fails all of a chord's body, as Celery 5.7 does."""
 
     def chord_error_from_stack(self, callback: Any, exc: Any = None) -> None:
         """Fail a chord's body and the rest of its chain, whose callers would otherwise wait forever."""

@@ -2,7 +2,7 @@
 
 Celery 5.7 closes the chord in ``finally`` blocks. A worker that loses the broker cancels its running tasks,
 so a last header task that waits to publish would close the chord, and its next delivery would send nothing.
-The class is patched, not extended, because an app may keep Celery's own Redis backend.
+This is for an app that keeps Celery's own Redis backend. The cluster's backend has a reconciler instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ending: Final[ContextVar[_Ending]] = ContextVar("ending")
 
 
 def _count_and_claim(backend: Any, keys: list[Any], args: list[Any], **_: Any) -> Any:
-    """Wait while another process claims the chord: it may be dead. The cluster's backend has its own."""
+    """Wait while another process claims the chord: it may be dead."""
     while True:
         reply = backend.client.eval(celery_redis.CHORD_PART_RETURN_LUA, len(keys), *keys, *args)
         finished, added, size, is_claimed = reply

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.backends import redis as celery_redis
@@ -14,14 +14,9 @@ from clusterkit.runtime.compat.results import dependents
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-versions.require_backend_hooks(celery_redis, "CHORD_PART_RETURN_LUA")
-versions.require_backend_hooks(celery_redis.RedisBackend, "_chord_part_return_script")
+versions.require_backend_hooks(celery_redis.RedisBackend, "_unpack_chord_result", "_chord_result_expires")
 versions.require_backend_hooks(celery_redis.ResultConsumer, "_locked")
 
-#: The Lua script that `count_chord_part` must run.
-COUNT_CHORD_PART: Final[str] = (
-    backport_results.COUNT_PART if versions.NEEDS_BACKPORTS else celery_redis.CHORD_PART_RETURN_LUA
-)
 _Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_results.Backend)
 
 
@@ -41,7 +36,6 @@ class BaseBackend(_Backend):
     write_state: Callable[..., Any]
     write_and_publish: Callable[..., None]
     write_chord_key: Callable[..., None]
-    count_chord_part: Callable[..., Any]
 
     def _add_global_keyprefix(self) -> None:
         """Ignore the app's `global_keyprefix`: the result store's ACLs allow only Celery's standard keys."""
@@ -60,9 +54,16 @@ class BaseBackend(_Backend):
     def _set_chord_key(self, key: Any, value: Any) -> None:
         self.write_chord_key(key, value)
 
+    def value_of_outcome(self, outcome: bytes) -> Any:
+        """Return the result in a header task's counted ``outcome``, or raise `ChordError` for a failure."""
+        return self._unpack_chord_result(outcome, self.decode)
+
     @property
-    def _chord_part_return_script(self) -> Callable[..., Any]:
-        return self.count_chord_part
+    def chord_lifetimes(self) -> tuple[int, int]:
+        """The seconds for which an idle chord keeps its count, and its saved header. 0 means forever."""
+        if versions.NEEDS_BACKPORTS:
+            return self.expires or 0, self.expires or 0
+        return self.chord_expires or 0, self._chord_result_expires
 
     @property
     def are_chords_ordered(self) -> bool:

@@ -2,7 +2,8 @@
 
 Celery calls some errbacks in-process, which needs the app's code. The process that handles dead letters does
 not have that code, so it sends this task to a worker. If the message is not JSON, or the app has its own
-result backend, the worker also fails the task's chain and chord.
+result backend, the worker also fails the task's chain and chord. `worker.reconciler` sends the task too, with
+a header task that is counted already, so that the worker only finishes the chord.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.store.backend import BUILT_IN
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import celery
     from celery import Celery
 
@@ -43,8 +46,8 @@ def send(store: Any, request: Context, error: Exception, **options: Any) -> None
     )
 
 
-def register(app: Celery) -> None:
-    """Register the task `clusterkit.errbacks` with `app`."""
+def register(app: Celery, guard: Callable[[Any, Any, Any], Any] | None = None) -> None:
+    """Register the task `clusterkit.errbacks` with `app`. `guard` wraps the body of a chord."""
 
     @app.task(name=ERRBACKS, ignore_result=True, **BUILT_IN)  # type: ignore[untyped-decorator]
     def errbacks(
@@ -67,6 +70,8 @@ def register(app: Celery) -> None:
         state = message["state"]
         custom_properties.unpack(request, message["headers"])  # the app's result backend may store them
         context = Context(request | _decoded(app, message))
+        if guard and context.chord:
+            context.chord = guard(task, task.request, context.chord)
         if not context.ignore_result:
             if store.get_state(context.id) != state or backend.get_state(context.id) == states.SUCCESS:
                 return  # replayed in the meantime, or an earlier delivery succeeded

@@ -1,50 +1,46 @@
-"""Counts finished chord tasks correctly after a failover or crash, and in nested or resent chords."""
+"""Counts the header tasks of chords, and sends the body or fails the chord when it is due (`chord_state`)."""
 
 from __future__ import annotations
 
-import hashlib
-import time
+import base64
+import contextlib
+import json
+import threading
 from contextvars import ContextVar
-from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.canvas import chord, group, maybe_signature
+from celery.exceptions import ChordError, SoftTimeLimitExceeded
+from celery.result import allow_join_result
+from celery.utils.log import get_logger
+from kombu import serialization
+from kombu.exceptions import OperationalError
+from kombu.utils.encoding import ensure_bytes
+from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
-from clusterkit.runtime.compat.results.result_backend import COUNT_CHORD_PART
+from clusterkit.runtime.contract import parameters, stored_results
+from clusterkit.runtime.contract.chord_records import Record
+from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store.connection import RETRY_INTERVAL
+from clusterkit.runtime.core.store import chord_state
+from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
-from clusterkit.runtime.util.watchdog import watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-#: The suffixes that Celery adds to a group's key for the chord's counters.
-_COUNTER_SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c")
-#: Replaces the outcome ARGV[1] with ARGV[2]. Atomic, because another process may be reading the outcomes.
-_REPLACE_OUTCOME: Final = """
-if ARGV[3] == '1' then
-  if redis.call('ZREM', KEYS[1], ARGV[1]) == 1 then redis.call('ZADD', KEYS[1], ARGV[4], ARGV[2]) end
-elseif redis.call('LREM', KEYS[1], 1, ARGV[1]) == 1 then redis.call('RPUSH', KEYS[1], ARGV[2]) end
-"""
-#: Celery's script. With a ninth argument, it returns 1 if it has counted a new task that is not the last,
-#: and otherwise 0; the caller then repeats the call without that argument.
-_COUNT: Final = f"""
-local function count() {COUNT_CHORD_PART}
-end
-if not ARGV[9] then return count() end
-if redis.call('SISMEMBER', KEYS[4], ARGV[1] .. ':' .. ARGV[4]) == 1 then return 0 end
-local ready, more, size = unpack(count(), 1, 3)
-return size and ready == size + (more or 0) and 0 or 1
-"""
-_COUNT_DIGEST: Final = hashlib.sha1(_COUNT.encode(), usedforsecurity=False).hexdigest()
+#: Celery's logger, because an app's log filters know its messages about chords.
+logger = get_logger("celery.backends.redis")
+
+#: After these errors, the body may have been sent, and another attempt may succeed. The chord stays due.
+INTERRUPTIONS: Final = (SoftTimeLimitExceeded, OperationalError, RedisError)
+#: The field of a request that is counted already, and only claims its chord.
+_RECOUNT: Final = "clusterkit_recount"
 #: While a header task finishes: its result (key, value), unless that is stored already.
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
-#: While a header task is counted: the id of its group.
-_counting: Final[ContextVar[str | None]] = ContextVar("counting", default=None)
 
 
 def _final_tasks(signature: Any) -> Iterator[Any]:
@@ -91,7 +87,7 @@ class ChordBackend(ReplicatedBackend):
                 ]
                 part.options["link_error"] = without_errbacks(callbacks, others)
         group_id = header_result_args[0]
-        self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in _COUNTER_SUFFIXES))
+        self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in chord_state.SUFFIXES))
         super().apply_chord(header_result_args, body, **options)
 
     def mark_as_done(
@@ -110,7 +106,7 @@ class ChordBackend(ReplicatedBackend):
 
     def store_success(self, key: bytes, value: Any) -> None:
         """Store and publish a successful task's encoded result."""
-        if (unstored := _unstored.get()) == [] and len(value) <= SMALL_VALUE:
+        if (unstored := _unstored.get()) == []:
             unstored.append((key, value))
         elif not self.try_write(key, value):
             self.set(key, value)
@@ -121,28 +117,143 @@ class ChordBackend(ReplicatedBackend):
         for key, value in unstored:
             self.store_success(key, value)
 
-    def on_chord_part_return(self, request: Any, *args: Any, **options: Any) -> Any:
+    def on_chord_part_return(self, request: Any, state: str, result: Any, *_: Any, **__: Any) -> None:
         """Count a finished header task. After the last one, send the chord's body or fail the chord."""
-        token = _counting.set(request.group)
+        if not (request.id and request.group):
+            return
+        whole = ChordState(self, request.group, is_ordered=self.are_chords_ordered)
+        if not self.count_chord_part(whole, request, state, result):
+            return
         try:
-            return super().on_chord_part_return(request, *args, **options)
+            with self._renewing(whole):
+                self._finish(whole, maybe_signature(request.chord, app=self.app))
+        except INTERRUPTIONS as error:
+            logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
+
+    def count_chord_part(self, whole: ChordState, request: Any, state: str, result: Any) -> bool:
+        """Count a header task, and store its success in the same step. Return whether to finish the chord."""
+        index = "+inf" if request.group_index is None else request.group_index
+        is_recount = getattr(request, _RECOUNT, False)
+        outcome = "" if is_recount else self.encode([1, request.id, state, self.encode_result(result, state)])
+        key, stored = next(iter(_unstored.get() or ()), (b"", ""))
+        # With replicas, a result is published only after one has confirmed it.
+        keys, publishes = (key,) if key else (), not self.cluster.store_is_replicated
+        values = f"{request.id}:{index}", index, outcome, stored, self.expires or 0, int(publishes)
+        arguments = whole.arguments(*values, *self.chord_lifetimes, more_keys=keys)
+        words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
+        is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
+        reply = chord_state.COUNTED
+        with server_waits.request():
+            if not (is_small and self.try_together([b"EVALSHA", chord_state.COUNT_DIGEST, *words]) == b":1"):
+                record = self._record(request)
+                reply = whole.run(chord_state.COUNT, *values, *self.chord_lifetimes, record, more_keys=keys)
+            if key and not publishes and not self.client.try_once([[b"PUBLISH", key, ensure_bytes(stored)]]):
+                self.client.publish(key, stored)
+        _unstored.set(None)
+        if reply == chord_state.REPEATED and state == states.SUCCESS:  # as with `acks_on_timeout=False`
+            for earlier in whole.read(index)[0]:
+                _, task_id, earlier_state, _ = self.decode(earlier)
+                if task_id == request.id and earlier_state != states.SUCCESS:
+                    whole.run(chord_state.REPLACE, earlier, outcome, index)
+        return bool(reply == chord_state.CLAIMED)
+
+    def _record(self, request: Any) -> str:
+        """Return the `Record` of the chord of ``request``. The body keeps the serializer that it came in."""
+        body, running = request.chord, self.app.current_worker_task
+        content_type = (getattr(request, "properties", None) or {}).get("content_type")
+        serializer = serialization.registry.type_to_name.get(content_type)
+        payload = [[], {}, {"chord": body if serializer else self.preview(body)}]
+        content_type, encoding, data = serialization.dumps(payload, serializer or "json")
+        message = {"content_type": content_type, "content_encoding": encoding, "headers": {}}
+        message |= {"body": base64.b64encode(ensure_bytes(data)).decode(), "state": states.FAILURE}
+        fields = {name: getattr(request, name, None) for name in ("id", "group", "group_index", "root_id")}
+        # A later step of a failed chain has not been delivered.
+        delivery = getattr(request, "delivery_info", None) or (running and running.request.delivery_info)
+        record = Record(
+            f"{body.get('task')}[{(body.get('options') or {}).get('task_id')}]",
+            named(delivery or {}) or "",
+            self.are_chords_ordered,
+            fields | {_RECOUNT: True, "ignore_result": True},
+            message,
+            getattr(request, parameters.HEADER, None),
+        )
+        return json.dumps(record._asdict(), default=str)
+
+    @contextlib.contextmanager
+    def _renewing(self, whole: ChordState) -> Iterator[None]:
+        """Keep the claim, so that a body that waits for the broker or a full queue is not sent twice."""
+        done = threading.Event()
+
+        def renew() -> None:
+            while not done.wait(chord_state.CLAIM_EXPIRES / 5):
+                with contextlib.suppress(RedisError, OSError):
+                    self.fail_fast_client.eval(chord_state.RENEW, *whole.arguments())
+
+        try:
+            threading.Thread(target=renew, name="chord claim", daemon=True).start()
+            yield
         finally:
-            _counting.reset(token)
+            done.set()
 
-    def restore_group(self, group_id: str, *args: Any, **options: Any) -> Any:
-        """Return a saved group, but not to a chord that would wait for it forever.
+    def _finish(self, whole: ChordState, body: Any) -> None:
+        """Send the ``body`` of a claimed chord, or fail the chord. Then close it."""
+        outcomes, claim, recorded = whole.read()
+        if not (claim and claim.startswith(whole.token.encode())):
+            return
+        has_failed = True
+        try:
+            self._raise_for_failure(outcomes, recorded)
+            has_failed = not self.send_chord_body(whole, body, outcomes)
+        except ChordError as error:
+            logger.exception("Chord %r raised: %r", whole.group_id, error)  # noqa: TRY401 - as in Celery
+            try:
+                self.chord_error_from_stack(body, error)
+            except INTERRUPTIONS:
+                raise
+            except Exception:  # each further attempt would only call the error callbacks again
+                logger.exception("Chord %r: cannot store its failure", whole.group_id)
+        # As in Celery 5.7, a closed chord ignores late copies of its header tasks for this long.
+        ignoring = max(int((self.app.conf.result_chord_join_timeout or 0) * (2 if has_failed else 4)), 300)
+        whole.run(chord_state.CLOSE, int(has_failed), *self.chord_lifetimes, ignoring)
 
-        Celery saves a header that contains groups, and waits for their results without a timeout. A task that
-        has raised `Ignore` stores none. Without the saved group, Celery uses the counted outcomes instead.
+    def _raise_for_failure(self, outcomes: list[bytes], recorded: bytes | None) -> None:
+        if recorded:
+            raise ChordError(recorded.decode())
+        for outcome in outcomes:
+            if stored_results.decode(outcome)[2] in states.PROPAGATE_STATES:
+                try:
+                    self.value_of_outcome(outcome)  # raises the `ChordError` that names this task
+                except (ChordError, *INTERRUPTIONS):
+                    raise
+                except Exception as error:  # this process cannot rebuild the task's exception
+                    raise ChordError(f"Join error: {error!r}") from error
+
+    def send_chord_body(self, whole: ChordState, body: Any, outcomes: list[bytes]) -> bool:
+        """Send ``body`` with the header's results. Return False if it fails, but may have been sent before.
+
+        Raises:
+            ChordError: no process has sent the body, and none will.
         """
-        saved = super().restore_group(group_id, *args, **options)
-        if saved is not None and group_id == _counting.get():
-            read = self.client.zrange if self.are_chords_ordered else self.client.lrange
-            for outcome in read(self.get_key_for_group(group_id, ".j"), 0, -1):
-                _, task_id, state, _ = self.decode(outcome)
-                if state != states.SUCCESS and self.get_state(task_id) not in states.READY_STATES:
-                    return None
-        return saved
+        step = "Join"
+        try:
+            if (nested := self.restore_group(whole.group_id)) is not None:  # the header contains groups
+                nested.on_ready()
+                with allow_join_result():
+                    results = nested.join_native(timeout=self.app.conf.result_chord_join_timeout)
+            else:
+                results = [self.value_of_outcome(outcome) for outcome in outcomes]
+            step = "Callback"
+            body.delay(results)
+        except INTERRUPTIONS:
+            raise
+        except Exception as error:
+            failure = ChordError(f"{step} error: {error!r}")
+            if whole.run(chord_state.FAIL, str(failure)):
+                raise failure from error
+            logger.exception("Chord %r fails without error callbacks: its body may have run", whole.group_id)
+            dependents.fail_steps(self, [body, *(body.options.get("chain") or ())], failure, overwrite=False)
+            return False
+        return True
 
     def chord_error_from_stack(self, callback: Any, exc: Exception | None = None) -> Any:
         """Fail a chord. Unlike Celery, also fail each task of its body, and the chord that encloses it."""
@@ -156,56 +267,3 @@ class ChordBackend(ReplicatedBackend):
     def write_chord_key(self, key: Any, value: Any) -> None:
         """Store a chord's size or header results under ``key``, and wait for a replica to confirm."""
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
-
-    def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a chord's finished header task by running Celery's Lua script in Redis, and return the reply.
-
-        The last item of the reply is 1 if the caller must send the chord's body.
-
-        Once all header tasks have finished, the script grants a lock to one process, which then sends the
-        body. That process may crash, so any other caller waits here until the body is sent or the lock
-        expires (6 to 21 s in Celery 5.7). A call that is retried after a Redis failover does not wait for its
-        own lock.
-        """
-
-        def count(pipe: Any) -> None:
-            # EVAL, not EVALSHA: a new master does not have the script yet.
-            pipe.eval(_COUNT, len(keys), *keys, *args)
-
-        words = ("EVALSHA", _COUNT_DIGEST, len(keys), *keys, *args, "once")
-        command = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        result = next(iter(_unstored.get() or ()), None)
-        reply = self.try_together(result, command) if len(args[1]) <= SMALL_VALUE else None
-        if reply:
-            _unstored.set(None)
-        if reply == b":1":
-            return [0, 0, 0, 0]
-        self._store_unstored()
-        self._replace_failure(keys, args)
-        with server_waits.request():
-            while True:
-                ready, more, size, claimed = self.ensure(self.replicated, (count,))
-                complete = size and ready == int(size) + int(more or 0)
-                if not complete or claimed or self.client.get(keys[5]) == str(args[7]).encode():
-                    return [ready, more, size, int(bool(complete))]
-                watchdog.beat()  # this may be a worker's main process
-                time.sleep(RETRY_INTERVAL)
-
-    def _replace_failure(self, keys: list[Any], args: list[Any]) -> None:
-        """Replace a header task's counted failure with its success, as with ``acks_on_timeout=False``.
-
-        Celery's script keeps the first outcome of each header task.
-        """
-        task_id, outcome, is_ordered, index = args[:4]
-        is_counted = self.client.sismember(keys[3], f"{task_id}:{index}")
-        if not is_counted or self.decode(outcome)[2] != states.SUCCESS:
-            return
-        if is_ordered:
-            counted = self.client.zrange(keys[0], index, index, byscore=True)
-        else:
-            counted = self.client.lrange(keys[0], 0, -1)
-        for earlier in counted:
-            _, earlier_id, state, _ = self.decode(earlier)
-            if earlier_id == task_id and state != states.SUCCESS:
-                replace = methodcaller("eval", _REPLACE_OUTCOME, 1, keys[0], earlier, *args[1:4])
-                self.ensure(self.replicated, (replace,))

@@ -77,7 +77,7 @@ def store(backend: ReplicatedBackend, key: bytes, value: Any, meta: dict[str, An
     publishes = not backend.cluster.store_is_replicated
     data = value.encode() if isinstance(value, str) else value
     arguments = [b"1", key, data, b"%d" % expires, b"%d" % publishes, _compared(meta)]
-    reply = len(data) <= SMALL_VALUE and backend.try_together(None, [b"EVALSHA", _DIGEST, *arguments])
+    reply = len(data) <= SMALL_VALUE and backend.try_together([b"EVALSHA", _DIGEST, *arguments])
     outcome = int(reply[1:]) if reply else _evaluate(backend, arguments)
     while outcome == _UNREADABLE:
         stored: Any = backend.client.get(key)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from kombu.utils.encoding import ensure_bytes
+
 from clusterkit.runtime.compat.results.result_backend import BaseBackend
 from clusterkit.runtime.contract.store_keys import REPLICATED
 from clusterkit.runtime.core import server_waits
@@ -97,29 +99,28 @@ class ReplicatedBackend(BaseBackend):
         Return False if ``value`` is too large, the write fails, or the store has replicas and none confirms
         the write. The caller should then use `set`, which is slower but retries and accepts large values.
         """
-        return len(value) <= SMALL_VALUE and self.try_together((key, value)) == b"+OK"
+        if len(value) > SMALL_VALUE:
+            return False
+        data = ensure_bytes(value)
+        write = [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])]
+        return self.try_together(write, (key, data)) == b"+OK"
 
-    def try_together(self, result: tuple[bytes, str | bytes] | None, *others: list[bytes]) -> bytes | None:
-        """Store ``result`` (key, value), if any, and run the commands ``others``, in one round trip.
+    def try_together(self, write: list[bytes], result: tuple[bytes, Any] | None = None) -> bytes | None:
+        """Run the command ``write``, and publish ``result`` (key, value), if any, in one round trip.
 
-        Return the raw reply to the last write, or None if the attempt fails or no replica confirms it.
+        Return the raw reply to ``write``, or None if the attempt fails or no replica confirms it.
         """
-        writes, notices = [*others], []
-        if result:
-            key, value = result
-            data = value.encode() if isinstance(value, str) else value
-            writes.insert(0, [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])])
-            notices.append([b"PUBLISH", key, data])
+        notices = [[b"PUBLISH", result[0], ensure_bytes(result[1])]] if result else []
         wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
-        commands = [*writes, *wait, *notices]
+        commands = [write, *wait, *notices]
         is_split = (
             wait and notices and sum(len(word) for command in commands for word in command) > _ONE_SEGMENT
         )
         with server_waits.request():
             replies: list[bytes] | None = self.client.try_once(commands[:-1] if is_split else commands)
-            if not replies or (wait and replies[len(writes)] == b":0"):
+            if not replies or (wait and replies[1] == b":0"):
                 return None
-            return None if is_split and not self.client.try_once(notices) else replies[len(writes) - 1]
+            return None if is_split and not self.client.try_once(notices) else replies[0]
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT for one replica to ``pipe``, if the store is replicated."""

@@ -140,6 +140,7 @@ class Site:
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
         yield from (problem.what for problem in health.of_schedule(timetable.failures(self.store)))
+        yield from (problem.what for problem in health.of_chords(self.store))
         yield from self._of_nodes()
 
     def _of_nodes(self) -> Iterator[str]:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
+from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.util.plurals import counted
 
@@ -207,6 +209,23 @@ def of_schedule(failures: Mapping[str, int]) -> Iterator[Problem]:
     for name, runs in failures.items():
         if runs >= FAILED_RUNS:
             yield Problem("failing", name, f"the last {runs} runs of periodic task {name!r} failed")
+
+
+def of_chords(store: Any) -> Iterator[Problem]:
+    """Yield a problem for the overdue chords in the result ``store``, and one for those that have expired."""
+    overdue = chord_records.due(store, chord_records.OVERDUE)
+    if bodies := [readable(record.body) for _, record, _ in overdue if record]:
+        what = (
+            f"{counted(len(bodies), 'chord')} overdue by up to {duration(round(overdue[0][2]))}: neither the"
+            f" body nor an error callback was sent for {list_names(bodies)}"
+        )
+        yield Problem("stalled", "overdue", what)
+    if groups := [readable(group_id) for group_id, record, _ in overdue if not record]:
+        what = (
+            f"{counted(len(groups), 'chord')} can no longer finish, because the count expired while no worker"
+            f" node ran: group {list_names(groups)}"
+        )
+        yield Problem("failing", "expired", what)
 
 
 def _of_failed_tasks(queue: Queue) -> Iterator[Problem]:

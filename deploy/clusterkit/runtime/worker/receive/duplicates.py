@@ -17,8 +17,8 @@ from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.worker import soft_limit
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.core.store import backend as results
-from clusterkit.runtime.worker import chord_bodies
 
 logger = get_logger(__name__)
 
@@ -54,7 +54,7 @@ def _finish_from_store(task: Any, request: Context) -> bool:
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
     soft_limit.end()  # the function has ended, in an earlier delivery
     if request.chord:
-        # The first run may have died between storing the result and counting it. No part counts twice.
+        # The task, or a node of 1.0.0rc2, may have stored the result without counting it. None counts twice.
         request.chord = chord_bodies.guarded(task, request, request.chord)
         backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
     return True

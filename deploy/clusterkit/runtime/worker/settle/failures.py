@@ -114,6 +114,8 @@ def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
         task.backend.mark_as_failure(
             request.id, failure, einfo.traceback, request=request, store_result=not ignored
         )
+    elif request.chord and isinstance(task.backend, Backend):  # the error may have come before the count
+        task.backend.on_chord_part_return(request, states.FAILURE, failure)
     return trace_ok_t(einfo, TraceInfo(states.FAILURE, failure), 0.0, None)
 
 

@@ -37,7 +37,8 @@ from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.core.store import backend as results
-from clusterkit.runtime.core.store import chords, connection, revokes, settled
+from clusterkit.runtime.core.store import connection, revokes, settled
+from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.connection import (
     Address,
     RetryPolicy,
@@ -785,11 +786,21 @@ def test_a_master_without_replicas_stores_nothing(cluster: Store, short_retries:
 def test_chord_body_is_sent_although_the_first_reply_was_lost(cluster: Store) -> None:
     backend = cluster.app("worker").backend
     backend.set_chord_size("chord", 1)
-    keys = [backend.get_key_for_group("chord", end) for end in (".j", ".t", ".s", ".d", "", ".c")]
-    arguments = ["task", '[1, "task", "SUCCESS", 3]', 1, 0, 60, 60, 60, "the-token"]
-    lost = backend.count_chord_part(keys, arguments)
-    again = backend.count_chord_part(keys, arguments)
-    assert (lost[0], lost[3]) == (again[0], again[3]) == (1, 1)
+    whole, other = (ChordState(backend, "chord", is_ordered=True) for _ in range(2))
+    request = Context(id="task", group="chord", group_index=0, chord={"task": "total"})
+    claims = [backend.count_chord_part(state, request, "SUCCESS", 3) for state in (whole, whole, other)]
+    assert claims == [True, True, False]
+    # A header task's result is announced once, both by the call that writes the record and by a later one.
+    backend.set_chord_size("open", 3)
+    with cluster.admin(cluster.master()).pubsub(ignore_subscribe_messages=True) as listener:
+        listener.subscribe("celery-task-meta-a", "celery-task-meta-b")
+        listener.get_message(timeout=None)  # the subscription's confirmation
+        for index, name in enumerate("ab"):
+            part = Context(id=name, group="open", group_index=index, chord={"task": "total"})
+            backend.mark_as_done(name, index, part)
+        for name in "ab":
+            message = wait_until("the result is published", listener.get_message)
+            assert message["data"].encode() == backend.get(f"celery-task-meta-{name}")
 
 
 @pytest.mark.parametrize("ordered", [True, False])
@@ -808,24 +819,6 @@ def test_a_later_success_replaces_a_failure_while_the_chord_is_open(
         request = Context(id=f"part-{index}", group=chord_id, group_index=index, chord=app.signature("total"))
         app.backend.on_chord_part_return(request, "FAILURE" if outcome is timeout else "SUCCESS", outcome)
     assert sent == [[1, 2, 3]]
-
-
-@pytest.mark.parametrize(("first", "calls_back"), [("is lost", 1), ("calls back", 0), ("fails the chord", 0)])
-def test_redelivered_header_task_sends_the_body_only_if_the_first_did_not(
-    store: Store, first: str, calls_back: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    backend = store.app("worker").backend
-    backend.set_chord_size(first, 1)
-    keys = [backend.get_key_for_group(first, end) for end in (".j", ".t", ".s", ".d", "", ".c")]
-    arguments = ["task", '[1, "task", "SUCCESS", 3]', 1, 0, 600, 600, 600]
-    assert backend.count_chord_part(keys, [*arguments, "first"])[3] == 1
-    meanwhile = {
-        "is lost": lambda: backend.client.delete(keys[5]),  # as when its claim expires
-        "calls back": lambda: backend.client.set(keys[5], "done"),
-        "fails the chord": lambda: backend.client.delete(keys[2]),
-    }
-    monkeypatch.setattr(chords, "watchdog", SimpleNamespace(beat=meanwhile[first]))
-    assert backend.count_chord_part(keys, [*arguments, "second"])[3] == calls_back
 
 
 def test_results_stay_in_the_clusters_database(tmp_path: Path) -> None:

@@ -91,6 +91,7 @@ FOUND = {
 #: Rules that need several hosts or state on the control machine, and have their own tests.
 TESTED_SEPARATELY = {
     "advisories-outdated",
+    "chord-stuck",
     "drift",
     "erlang-unsupported",
     "exposed-server-vulnerable",

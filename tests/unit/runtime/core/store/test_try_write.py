@@ -125,6 +125,6 @@ def test_a_write_needs_a_replicas_confirmation(tmp_path: Path, monkeypatch: pyte
         monkeypatch.setattr(replication, "_CONFIRM_TIMEOUT", 10)
         assert not backend.try_write(KEY, "2")
         assert backend.get(KEY) == b"2"
-        # As for a chord's member: the result, and then its count.
-        assert backend.try_together((KEY, "3"), [b"SET", KEY + b"-count", b"1"]) is None
+        # As for a chord's member: another write than that of the result.
+        assert backend.try_together([b"SET", KEY + b"-count", b"1"], (KEY, "3")) is None
         assert backend.get(KEY + b"-count") == b"1"

@@ -16,7 +16,9 @@ from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.publish import frames
+from clusterkit.runtime.core.store.chords import INTERRUPTIONS, ChordBackend
 
 
 def guarded(task: Any, request: Any, signature: Any) -> Any:
@@ -27,7 +29,8 @@ def guarded(task: Any, request: Any, signature: Any) -> Any:
         try:
             return body.apply_async((results,))
         except Exception as error:
-            if task.app.conf.get("clusterkit_cluster_file"):
+            stays_due = isinstance(error, INTERRUPTIONS) and isinstance(task.app.backend, ChordBackend)
+            if task.app.conf.get("clusterkit_cluster_file") and not stays_due:
                 _keep(task, request, body, results, error)
                 if isinstance(body, group):  # Celery would revoke its members, so no retry could run them
                     _spare_from_revoke(body)
@@ -54,6 +57,7 @@ def _keep(task: Any, request: Any, body: Any, results: Any, error: Exception) ->
         time=datetime.now(UTC).isoformat(),
         release=os.environ.get("CLUSTERKIT_RELEASE", ""),
     )
+    serializer = task.app.conf.task_serializer if task.name == ERRBACKS else task.serializer
     with frames.captured(task.app) as messages:
         task.app.send_task(
             "celery.accumulate",
@@ -61,7 +65,7 @@ def _keep(task: Any, request: Any, body: Any, results: Any, error: Exception) ->
             {"index": 0},
             chain=[*(body.options.get("chain") or ()), body],
             queue=failure.queue,
-            serializer=body.options.get("serializer") or task.serializer,
+            serializer=body.options.get("serializer") or serializer,
             headers={FAILURE: failure.to_header()},
             ignore_result=False,
         )

@@ -1,0 +1,161 @@
+"""The state of one chord in the result store, and the atomic steps that change it (docs/decisions/0055).
+
+A chord is *open* while it counts, *due* once its count is complete or it has a recorded error, and *closed*
+once its body or its error callbacks are sent. The outcomes of a due chord never change. Celery's keys keep
+their meaning, because nodes of two versions share a chord during a release.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, Final
+
+from celery import uuid
+
+from clusterkit.runtime.contract import chord_records
+
+#: The suffixes of a group's key: outcomes, added members, size, counted members, claim, and our own error.
+SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c", ".e")
+#: Seconds for which a claim outlives its process. That is longer than a failover of the store takes.
+CLAIM_EXPIRES: Final = 15
+#: Seconds for which a due chord waits for a node.
+_KEPT: Final = 7 * 86_400
+
+_SHARED: Final = f"""
+local outcomes, added, size, counted, claim, failure, saved, record, index = unpack(KEYS)
+local group, is_ordered, token = ARGV[1], ARGV[2] == '1', ARGV[3]
+local function now() return tonumber(redis.call('TIME')[1]) end
+local function expire(seconds, ...)
+  for _, key in ipairs(tonumber(seconds) > 0 and {{...}} or {{}}) do redis.call('EXPIRE', key, seconds) end
+end
+local function keep(seconds) expire(seconds, outcomes, added, size, counted, failure, saved, record) end
+local function missing()
+  local more, total, reason = unpack(redis.call('MGET', added, size, failure))
+  if reason then return 0 elseif not total then return math.huge end
+  local finished = is_ordered and redis.call('ZCOUNT', outcomes, '-inf', '+inf')
+  return total + (more or 0) - (finished or redis.call('LLEN', outcomes))
+end
+local function fail(reason)
+  redis.call('SET', failure, reason, 'EX', {_KEPT})
+  redis.call('DEL', size)
+end
+local function forget()
+  redis.call('ZREM', index, group)
+  redis.call('DEL', record)
+end
+"""
+#: The replies of `COUNT`. After `NEEDS_RECORD`, nothing is written: repeat the call with the record.
+NEEDS_RECORD, COUNTED, REPEATED, CLAIMED = range(4)
+#: Stores a result, counts its task once, and claims a due chord. Only the first claim is the plain token.
+#: An open chord becomes due shortly before its count expires, while its keys still prove that it is open.
+COUNT: Final = f"""{_SHARED}
+local member, score, outcome, result, result_expires, publishes = unpack(ARGV, 4)
+local expires, saved_expires, text = unpack(ARGV, 10)
+local holder, left = redis.call('GET', claim), missing()
+local is_new = holder ~= 'done' and left > 0 and outcome ~= ''
+is_new = is_new and redis.call('SISMEMBER', counted, member) == 0
+if not text and not (is_new and left > 1 and redis.call('EXISTS', record) == 1) then return {NEEDS_RECORD} end
+if KEYS[10] then
+  redis.call('SET', KEYS[10], result)
+  expire(result_expires, KEYS[10])
+  if publishes == '1' then redis.call('PUBLISH', KEYS[10], result) end
+end
+if holder == 'done' or (outcome == '' and left > 0) then return {COUNTED} end
+if is_new then
+  if is_ordered then redis.call('ZADD', outcomes, score, outcome)
+  else redis.call('RPUSH', outcomes, outcome) end
+  redis.call('SADD', counted, member)
+end
+if text and (is_new or redis.call('EXISTS', record) == 0) then redis.call('SET', record, text) end
+if left > 1 or missing() > 0 then
+  expire(expires, outcomes, added, size, counted, record)
+  expire(saved_expires, saved)
+  redis.call('ZADD', index, expires == '0' and '+inf' or now() + expires - math.min(expires / 5, 300), group)
+  return is_new and {COUNTED} or {REPEATED}
+end
+if expires ~= '0' then keep(math.max(expires, {_KEPT})) end
+redis.call('ZADD', index, 'LT', now(), group)
+if not holder then redis.call('SET', claim, is_new and token or token .. '+', 'EX', {CLAIM_EXPIRES}) end
+return (not holder or holder == token or holder == token .. '+') and {CLAIMED} or {COUNTED}
+"""
+COUNT_DIGEST: Final = hashlib.sha1(COUNT.encode(), usedforsecurity=False).hexdigest().encode()
+#: Replaces one outcome of an open chord with another.
+REPLACE: Final = f"""{_SHARED}
+local earlier, later, score = unpack(ARGV, 4)
+if missing() <= 0 then return end
+if is_ordered then
+  if redis.call('ZREM', outcomes, earlier) == 1 then redis.call('ZADD', outcomes, score, later) end
+elseif redis.call('LREM', outcomes, 1, earlier) == 1 then redis.call('RPUSH', outcomes, later) end
+"""
+#: Extends a claim, or takes it again if it has expired.
+RENEW: Final = f"""{_SHARED}
+local holder = redis.call('GET', claim)
+if holder == token or holder == token .. '+' then expire({CLAIM_EXPIRES}, claim)
+elseif not holder and missing() <= 0 then redis.call('SET', claim, token .. '+', 'EX', {CLAIM_EXPIRES}) end
+"""
+#: Records an error and returns 1, unless another process has claimed the chord and may have sent the body.
+FAIL: Final = f"""{_SHARED}
+if redis.call('GET', claim) ~= token then return 0 end
+fail(ARGV[4])
+return 1
+"""
+#: Closes a chord, unless it has another claim or has started again. A failed one keeps its outcomes.
+CLOSE: Final = f"""{_SHARED}
+local has_failed, expires, saved_expires, done_expires = unpack(ARGV, 4)
+local holder = redis.call('GET', claim) or token
+if holder ~= token and holder ~= token .. '+' then return end
+forget()
+if missing() > 0 then return end
+redis.call('DEL', size, failure, unpack(has_failed == '1' and {{}} or {{outcomes, added, counted}}))
+expire(expires, outcomes, added, counted)
+expire(saved_expires, saved)
+redis.call('SET', claim, 'done', 'EX', done_expires)
+"""
+#: Returns 1 if a worker should be asked to finish the chord. The next request is ARGV[5] seconds later.
+#: Without a size or a count, a node of 1.0.0rc2 has closed the chord, or it has expired or started again.
+RECONCILE: Final = f"""{_SHARED}
+local since = redis.call('ZMSCORE', index, group)[1]
+if not since or tonumber(since) > now() then return 0 end
+local holder, left = redis.call('GET', claim), missing()
+if holder == 'done' or left == math.huge or redis.call('EXISTS', counted, record) < 2 then
+  forget()
+  return 0
+end
+if holder or not redis.call('SET', record .. ':asked', '', 'NX', 'EX', ARGV[5]) then return 0 end
+if left > 0 then
+  fail(left .. ARGV[4])
+  keep({_KEPT})
+end
+return 1
+"""
+
+
+class ChordState:
+    """The keys of the chord whose header has ``group_id``, and a token with which to claim the chord."""
+
+    def __init__(self, backend: Any, group_id: str, *, is_ordered: bool) -> None:
+        self._backend, self.group_id, self.is_ordered, self.token = backend, group_id, is_ordered, uuid()
+        saved = backend.get_key_for_group(group_id)
+        self._keys = [*(saved + suffix.encode() for suffix in SUFFIXES), saved]
+        self._keys += [chord_records.key(group_id), chord_records.INDEX]
+
+    def arguments(self, *values: Any, more_keys: tuple[bytes, ...] = ()) -> tuple[Any, ...]:
+        """Return what follows the script in an EVAL command."""
+        keys = (*self._keys, *more_keys)
+        return len(keys), *keys, self.group_id, int(self.is_ordered), self.token, *values
+
+    def run(self, script: str, *values: Any, more_keys: tuple[bytes, ...] = ()) -> Any:
+        """Run ``script``, wait for a replica, and return the reply. Each script is safe to repeat."""
+        # EVAL, not EVALSHA: a new master does not have the script yet.
+        arguments = self.arguments(*values, more_keys=more_keys)
+        return self._backend.ensure(self._backend.replicated, (lambda pipe: pipe.eval(script, *arguments),))
+
+    def read(self, position: Any = None) -> tuple[list[bytes], bytes | None, bytes | None]:
+        """Return the encoded outcomes, the claim and the recorded error. ``position`` may narrow them."""
+        with self._backend.client.pipeline() as pipe:
+            if self.is_ordered and position is not None:
+                pipe.zrange(self._keys[0], position, position, byscore=True)
+            else:
+                (pipe.zrange if self.is_ordered else pipe.lrange)(self._keys[0], 0, -1)
+            outcomes, (claim, error) = pipe.mget(self._keys[4:6]).execute()
+        return outcomes, claim, error

@@ -1,0 +1,153 @@
+"""The reconciler finishes a chord that has lost its process, and leaves every other chord alone."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from celery import uuid
+from celery.app.task import Context
+from celery.backends.redis import RedisBackend
+from kombu.exceptions import OperationalError
+
+from clusterkit.runtime.compat import versions
+from clusterkit.runtime.contract import chord_records
+from clusterkit.runtime.contract.workflow import ERRBACKS
+from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.store import chord_state
+from clusterkit.runtime.worker import reconciler
+from tests.support.servers.resultstore import Store, running, wait_until
+
+
+class Chord:
+    """A chord of two tasks. Sending its body raises the next of ``errors``, or records the results."""
+
+    def __init__(self, store: Store) -> None:
+        self.app: Any = store.app("worker")
+        self.id, self.backend, self.admin = uuid(), self.app.backend, store.admin(store.addresses[0])
+        self.errors: list[BaseException] = []
+        self.ended: list[Any] = []
+        self.requests = 0
+        self.admin.flushdb()
+        errbacks.register(self.app)
+
+        @self.app.task(name="body", shared=False)
+        def body(results: list[int]) -> None:
+            """Never runs."""
+
+        @self.app.task(name="errback", shared=False)
+        def errback(_request: Any, error: Exception, _traceback: Any) -> None:
+            self.ended.append(str(error))
+            if self.errors:
+                raise self.errors.pop(0)
+
+        body.apply_async, self.app.send_task = self.send, self.run_request
+        self.body = body.s().set(task_id=uuid()).on_error(errback.s())
+        self.backend.set_chord_size(self.id, 2)
+
+    def send(self, args: Any, *_: Any, **__: Any) -> None:
+        if self.errors:
+            raise self.errors.pop(0)
+        self.ended.append(args[0])
+
+    def run_request(self, name: str, args: Any, **_: Any) -> None:
+        assert name == ERRBACKS
+        self.requests += 1
+        self.app.tasks[name].apply(args, throw=True)
+
+    def count(self, index: int, backend_class: Any = None) -> None:
+        request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
+        (backend_class or type(self.backend)).on_chord_part_return(self.backend, request, "SUCCESS", index)
+
+    def reconcile_later(self) -> None:
+        """Reconcile as if the chord's time had come, and any claim had expired."""
+        claim = self.backend.get_key_for_group(self.id, ".c")
+        if self.admin.get(claim) != "done":
+            self.admin.delete(claim)
+        self.admin.zadd(chord_records.INDEX, {self.id: 1}, xx=True)
+        reconciler.reconcile(self.backend)
+        assert not self.admin.exists(chord_records.INDEX, chord_records.key(self.id))
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
+
+
+@pytest.fixture
+def chord(store: Store) -> Chord:
+    made = Chord(store)
+    made.count(0)
+    return made
+
+
+def test_an_interrupted_send_calls_no_error_callback_and_outlasts_the_results(chord: Chord) -> None:
+    chord.errors = [OperationalError("no confirm")]
+    chord.count(1)
+    assert chord.ended == []
+    assert chord.admin.ttl(chord.backend.get_key_for_group(chord.id, ".j")) > chord.backend.expires
+    chord.reconcile_later()
+    assert chord.ended == [[0, 1]]
+
+
+def test_a_body_is_not_sent_after_its_error_callback(chord: Chord) -> None:
+    chord.errors = [ValueError("refused"), SystemExit()]
+    with pytest.raises(SystemExit):
+        chord.count(1)
+    chord.reconcile_later()
+    assert chord.ended == ["Callback error: ValueError('refused')"] * 2
+
+
+def test_no_error_callback_follows_a_body_that_may_have_been_sent(chord: Chord) -> None:
+    chord.errors = [OperationalError("no confirm"), ValueError("refused")]
+    chord.count(1)
+    chord.reconcile_later()
+    assert (chord.ended, chord.backend.get_state(chord.body.id)) == ([], "FAILURE")
+
+
+def test_a_body_that_waits_for_the_broker_keeps_its_claim(chord: Chord) -> None:
+    confirmed, claim = threading.Event(), chord.backend.get_key_for_group(chord.id, ".c")
+    chord.app.tasks["body"].apply_async = lambda *_, **__: confirmed.wait()
+    sender = threading.Thread(target=chord.count, args=(1,), daemon=True)
+    sender.start()
+    wait_until("the chord is claimed", lambda: chord.admin.expire(claim, 600))
+    wait_until("the claim is renewed", lambda: 0 < chord.admin.ttl(claim) <= chord_state.CLAIM_EXPIRES)
+    reconciler.reconcile(chord.backend)
+    confirmed.set()
+    sender.join()
+    assert (chord.requests, chord.admin.exists(chord_records.INDEX)) == (0, 0)
+
+
+def test_an_idle_chord_fails_only_when_its_count_is_about_to_expire(chord: Chord) -> None:
+    reconciler.reconcile(chord.backend)
+    assert chord.ended == []
+    chord.reconcile_later()
+    chord.count(1)
+    (error,) = chord.ended
+    assert error.startswith("1 of the chord's header tasks had not finished")
+
+
+def test_a_chord_that_was_sent_again_is_not_taken_for_idle(chord: Chord) -> None:
+    chord.backend.apply_chord((chord.id, []), chord.body)
+    chord.backend.set_chord_size(chord.id, 2)
+    chord.reconcile_later()
+    assert chord.ended == []
+
+
+@pytest.mark.skipif(versions.NEEDS_BACKPORTS, reason="needs the script of Celery 5.7, which 1.0.0rc2 runs")
+@pytest.mark.parametrize("dies", [False, True])
+def test_shares_a_chord_with_a_node_that_keeps_no_records(chord: Chord, *, dies: bool) -> None:
+    if dies:
+        chord.backend.restore_group = lambda *_, **__: sys.exit()
+        with pytest.raises(SystemExit):
+            chord.count(1, RedisBackend)
+        del chord.backend.restore_group
+    else:
+        chord.count(1, RedisBackend)
+        chord.admin.delete(chord.backend.get_key_for_group(chord.id, ".c"))  # it expires after 5 minutes
+    chord.reconcile_later()
+    assert chord.ended == [[0, 1]]
