@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-#: The exchange of producers and the scheduler. From it, the history accepts only `task-sent` for a new id.
+#: The exchange of producers and the scheduler. From it, the history accepts only `task-sent`.
 EXCHANGE: Final = "clusterkit.sent"
 #: Celery's exchange for events, which workers and operators use.
 TRUSTED_EXCHANGE: Final = "celeryev"
