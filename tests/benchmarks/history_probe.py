@@ -40,20 +40,20 @@ def _events(index: int, sent: float) -> list[dict[str, Any]]:
     """Return the announcement of a task, and the events of its node."""
     call = {"name": _NAME, "queue": "default", "args": repr((_customer(index), 42)), "kwargs": "{}"}
     waited, runtime = 0.004 + index % 97 / 7_000, 0.05 + index % 89 / 700
-    started: dict[str, Any] = {}
+    received: dict[str, Any] = {}
     ended: dict[str, Any] = {"result": "'done'", "runtime": runtime}
     if not _IS_RC2:
         attempts = importlib.import_module("clusterkit.runtime.contract.attempts")
-        attempt = attempts.Attempt(attempts.State.STARTED, _NODE, _RELEASE, sent=sent)
-        started = attempt.to_event()
+        attempt = attempts.Attempt(attempts.State.RECEIVED, _NODE, _RELEASE, sent=sent)
+        received = attempt.to_event()
         attempt.state, attempt.started, attempt.waited = attempts.State.SUCCESS, sent + waited, waited
         attempt.runtime, attempt.cpu, attempt.memory = runtime, runtime / 5, 0 if index % 100 else 2**20
         ended |= attempt.to_event()
     shared = {"uuid": _task_id(index), "hostname": _NODE, "published": sent}
     return [
         shared | {"type": "task-sent", "timestamp": sent} | call,
-        shared | {"type": "task-received", "timestamp": sent + 0.003} | call,
-        shared | {"type": "task-started", "timestamp": sent + waited} | started,
+        shared | {"type": "task-received", "timestamp": sent + 0.003} | call | received,
+        shared | {"type": "task-started", "timestamp": sent + waited},
         shared | {"type": "task-succeeded", "timestamp": sent + waited + runtime + 0.001} | ended,
     ]
 

@@ -182,8 +182,7 @@ class History:
     def task(self, task_id: str) -> Task | None:
         """Return the task with exactly this id, or None."""
         with self._connect() as database:
-            row = schema.Rows(database).find(text(task_id))
-            return _tasks(database, [row])[0] if row else None
+            return next(iter(_tasks(database, schema.Rows(database).find([text(task_id)], {}))), None)
 
     def search(self, wanted: Filter, limit: int = 50, offset: int = 0) -> list[Task]:
         """Return matching tasks, newest first: by their first event with a text, and else by their latest."""

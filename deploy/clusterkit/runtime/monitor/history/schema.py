@@ -20,7 +20,7 @@ from clusterkit.runtime.contract.attempts import Attempt, Link, State
 from clusterkit.runtime.monitor.history.tasks import Doubt, Task
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
 #: The file's name in Flower's working directory. 1.0.0rc2 checks no version, so it must not find this file.
@@ -71,6 +71,8 @@ CREATE INDEX IF NOT EXISTS by_error ON tasks (name, error_class, state, updated,
     WHERE failed;
 CREATE TABLE IF NOT EXISTS labels (number INTEGER PRIMARY KEY, text UNIQUE);
 CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5 (text, content='', detail=none, columnsize=0);
+-- Looking up an id scans one page of each segment, so smaller pages are faster.
+INSERT INTO words (words, rank) VALUES ('pgsz', 1000);
 CREATE VIRTUAL TABLE IF NOT EXISTS steps USING fts5 (text, content='', detail=none, columnsize=0);
 CREATE TABLE IF NOT EXISTS totals (
     step, time, name, queue, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
@@ -85,7 +87,8 @@ PRAGMA user_version = {VERSION};
 """
 SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * 36})"
 MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
-_FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ? AND id = ?"
+_FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ?"
+_WORDS_PER_QUERY: Final = 100
 _NO_ATTEMPT: Final = (None,) * 12
 
 
@@ -125,11 +128,16 @@ class Rows:
         self._labels: dict[str, int | str] = {"": ""}
         self._texts: dict[int, str] = {}
 
-    def find(self, task_id: str, number: int | None = None) -> Sequence[Any] | None:
-        """Return the row of a task, or None. ``number`` is the row's, if the caller knows it."""
-        query = "SELECT * FROM tasks WHERE number = ? AND id = ?" if number else _FIND
-        rows = self._database.execute(query, (number or id_word(task_id), pack_id(task_id))).fetchall()
-        return rows[0] if rows else None
+    def find(self, ids: Iterable[str], numbers: Mapping[str, int]) -> list[Sequence[Any]]:
+        """Return the rows of the tasks that exist. ``numbers`` has the row numbers that are known."""
+        ids = set(ids)
+        query = "SELECT * FROM tasks WHERE number IN (SELECT value FROM json_each(?))"
+        known = [numbers[task_id] for task_id in ids if task_id in numbers]
+        rows = self._database.execute(query, (_encode(known),)).fetchall() if known else []
+        others = [id_word(task_id) for task_id in ids if task_id not in numbers]
+        for start in range(0, len(others), _WORDS_PER_QUERY):
+            rows += self._database.execute(_FIND, (" OR ".join(others[start : start + _WORDS_PER_QUERY]),))
+        return [row for row in rows if unpack_id(row[3]) in ids]
 
     def to_row(self, number: int, task: Task) -> tuple[Any, ...]:
         """Return the parameters of `SAVE`."""
@@ -266,7 +274,7 @@ def _error_class(error: str) -> str:
 def _has_crashed(attempt: Attempt) -> bool:
     """Return whether the task's code was running when its node or its pool process died."""
     if attempt.state is State.REQUEUED:
-        return attempt.error.startswith("WorkerLostError")
+        return attempt.error.startswith("WorkerLostError") or attempt.detail.startswith("Pool process")
     return attempt.state is State.INTERRUPTED and bool(attempt.started)
 
 
@@ -277,7 +285,7 @@ def pack_id(task_id: str) -> bytes | str:
 
 def unpack_id(value: bytes | str) -> str:
     """Reverse `pack_id`."""
-    if isinstance(value, str):
+    if not isinstance(value, bytes):
         return value
     digits = value.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

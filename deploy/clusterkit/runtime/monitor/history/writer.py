@@ -18,7 +18,7 @@ from clusterkit.runtime.monitor.history.events import Delivery, NodeEvent, Sent
 from clusterkit.runtime.monitor.history.tasks import Task
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator
     from pathlib import Path
 
     from clusterkit.runtime.contract.attempts import Attempt
@@ -80,8 +80,8 @@ class Writer:
         """Yield those of the tasks that the history has, and commit the block's changes to them."""
         with self.database:
             self.database.execute("BEGIN IMMEDIATE")
-            batch = _Batch(self.database, self._numbers)
-            yield [task for task in map(batch.find, dict.fromkeys(ids)) if task]
+            batch = _Batch(self.database, self._numbers, ids)
+            yield list(batch.tasks.values())
             batch.save()
 
     def record(self, events: Iterable[Event], announced: Iterable[Event] = ()) -> None:
@@ -90,9 +90,11 @@ class Writer:
         Producers are not trusted: only their `task-sent` counts, as far as `Task.announce` allows.
         """
         now = time.time()
-        batch = _Batch(self.database, self._numbers)
-        for fields in events:
-            event = parsing.parse(fields, now, arguments=self._arguments)
+        reported = [parsing.parse(fields, now, arguments=self._arguments) for fields in events]
+        claimed = [parsing.parse(fields, now, arguments=self._arguments) for fields in announced]
+        ids = [event.task_id for event in reported + claimed if isinstance(event, (Delivery, Sent))]
+        batch = _Batch(self.database, self._numbers, ids)
+        for event in reported:
             if isinstance(event, Delivery):
                 task = batch.task(event.task_id)
                 if attempt := task.apply(event):
@@ -103,8 +105,7 @@ class Writer:
                 self._note_release(event)
             elif event and event.call.queue not in self._silent_queues:
                 batch.task(event.task_id).announce(event)
-        for fields in announced:
-            event = parsing.parse(fields, now, arguments=self._arguments)
+        for event in claimed:
             if isinstance(event, Sent) and event.call.queue not in self._silent_queues:
                 batch.task(event.task_id).announce(event, is_trusted=False)
         batch.save()
@@ -163,37 +164,34 @@ class _Totals:
 
 
 class _Batch:
-    """The changes of one transaction, so that a task's row is read and written once for all its events."""
+    """The changes of one transaction to the tasks ``ids``, so that each row is read and written once."""
 
-    def __init__(self, database: sqlite3.Connection, numbers: dict[str, int]) -> None:
+    def __init__(self, database: sqlite3.Connection, numbers: dict[str, int], ids: Iterable[str]) -> None:
         if len(numbers) > _MAX_NUMBERS:
             numbers.clear()
         self._numbers = numbers
         self._database = database
         self._rows = schema.Rows(database)
-        #: An id -> the row number, the task, and its texts in `schema.INDEXES` before this batch.
-        self._tasks: dict[str, tuple[int, Task, Sequence[str]]] = {}
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
         self._totals: dict[tuple[int, str, str], _Totals] = defaultdict(_Totals)
-
-    def find(self, task_id: str) -> Task | None:
-        if task_id not in self._tasks:
-            row = self._rows.find(task_id, self._numbers.get(task_id))
-            if not row:
-                return None
+        self.tasks: dict[str, Task] = {}
+        #: The row number, the task, and its texts in `schema.INDEXES` before this batch.
+        self._changes: list[tuple[int, Task, tuple[str, str]]] = []
+        for row in self._rows.find(ids, numbers):
             task = self._rows.from_row(row)
-            self._tasks[task_id] = (row[0], task, (schema.words(task), schema.steps(task)))
-            self._numbers[task_id] = row[0]
-        return self._tasks[task_id][1]
+            self._add(row[0], task, (schema.words(task), schema.steps(task)))
 
     def task(self, task_id: str) -> Task:
         """Return the task with this id, which may be new."""
-        if task := self.find(task_id):
-            return task
-        self._last_number = self._numbers[task_id] = self._last_number + 1
-        task = Task(task_id)
-        self._tasks[task_id] = (self._last_number, task, ("", ""))
-        return task
+        if task_id not in self.tasks:
+            self._last_number += 1
+            self._add(self._last_number, Task(task_id), ("", ""))
+        return self.tasks[task_id]
+
+    def _add(self, number: int, task: Task, texts: tuple[str, str]) -> None:
+        if task.id not in self.tasks:  # two ids can have the same word, so a row can be found twice
+            self.tasks[task.id], self._numbers[task.id] = task, number
+            self._changes.append((number, task, texts))
 
     def count(self, at: float, task: Task, attempt: Attempt) -> None:
         """Add an attempt that has just started or ended to the totals."""
@@ -216,8 +214,8 @@ class _Batch:
             totals.memory = (totals.memory or 0.0) + attempt.memory  # an integer could overflow
 
     def save(self) -> None:
-        """Write every task that this batch has returned, and the totals."""
-        tasks = sorted(self._tasks.values())
+        """Write the tasks and the totals."""
+        tasks = sorted(self._changes)
         self._database.executemany(
             schema.SAVE, [self._rows.to_row(number, task) for number, task, _ in tasks]
         )

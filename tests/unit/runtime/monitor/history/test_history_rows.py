@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from clusterkit.runtime.compat.profiling.pool_probes import explain_exit
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.pruning import Pruner
@@ -170,6 +171,7 @@ def test_finds_reruns_after_a_crash(path: Path) -> None:
     earlier = {
         "node": Attempt(State.INTERRUPTED, started=THEN),
         "process": Attempt(State.REQUEUED, started=THEN, error="WorkerLostError('signal 9')"),
+        "exit": Attempt(State.REQUEUED, started=THEN, detail=explain_exit(1, SystemExit(-9))),
         "prefetched": Attempt(State.INTERRUPTED, received=THEN),
         "rejected": Attempt(State.REQUEUED, started=THEN),
         "retried": Attempt(State.RETRY, started=THEN),
@@ -178,7 +180,7 @@ def test_finds_reruns_after_a_crash(path: Path) -> None:
         Task(name, updated=THEN, attempts=[first, Attempt(State.SUCCESS)]) for name, first in earlier.items()
     ]
     history = store(path, [*tasks, Task("not yet", updated=THEN, attempts=[earlier["node"]])])
-    assert sorted(ids(history, rerun=True)) == ["node", "process"]
+    assert sorted(ids(history, rerun=True)) == ["exit", "node", "process"]
     assert not ids(history, rerun=True, state="no such state")
 
 
