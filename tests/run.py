@@ -28,6 +28,7 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1, all containers together get the CPU share of one session, and each local server is a
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
+AS_ROOT = [] if os.geteuid() == 0 else ["sudo", "-n"]
 LONG_TARGETS = ("test-long", "test-release")
 #: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
 WEBLATE_BUILD_PACKAGES = (
@@ -114,12 +115,20 @@ def _provide_packages() -> None:
         _install("chromium", "the tests of Flower's pages")
     if not Path("/usr/lib/postgresql").exists():
         _install("postgresql", "the tests of a Django project")
+    if not (shutil.which("jq") and shutil.which("curl")):
+        _install("jq curl", "the test of a documented hook")
     if not shutil.which("nft"):
         _install("nftables", "the test of the firewall rules")
     if not Path("/usr/sbin/haproxy").exists():
         _install("haproxy", "the tests of a provider's servers")
-    if not PROMETHEUS.exists():
-        _unpack("prometheus", PROMETHEUS, "the tests of alerts")
+    for package in ("prometheus", "prometheus-alertmanager"):
+        if not (PROMETHEUS / "usr" / "bin" / package).exists():
+            _unpack(package, PROMETHEUS, "the tests of alerts")
+    # Debian's Alertmanager does not start without its default templates at this path.
+    templates = Path("/usr/share/prometheus/alertmanager")
+    if not templates.exists():
+        files = PROMETHEUS.glob("usr/share/prometheus/alertmanager/*.tmpl")
+        subprocess.run([*AS_ROOT, "install", "-Dm644", "-t", templates, *files], check=False)
     try:
         import cpython_tests  # noqa: PLC0415 - this import is what may fail
 
@@ -175,8 +184,7 @@ def _unpack(package: str, place: Path, purpose: str) -> None:
 
 def _apt(*arguments: str) -> None:
     """Run apt-get, with two retries: another process may hold its lock, or a mirror may be busy."""
-    as_root = [] if os.geteuid() == 0 else ["sudo", "-n"]
-    apt = [*as_root, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-y", "-qq"]
+    apt = [*AS_ROOT, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-y", "-qq"]
     for pause in (5, 20, 0):
         with _apt_lock():
             done = subprocess.run([*apt, *arguments], check=not pause, capture_output=True)

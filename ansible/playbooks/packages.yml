@@ -6,3 +6,9 @@
   roles:
     - role: packages
       packages_bundle: "{{ cluster_bundle or packages_data.bundle }}"
+  tasks:
+    - name: Validate the receivers of alerts
+      ansible.builtin.include_role:
+        name: prometheus
+        tasks_from: trial
+      when: "'trial' in cluster_roles.get('prometheus', {}).get(inventory_hostname, {})"

@@ -71,7 +71,9 @@ def advice(lab: LabCluster) -> dict[str, str]:
     findings = json.loads(lab.make("cluster-doctor", "JSON=yes").stdout)["findings"]
     MEASUREMENTS.extend(f"doctor: {finding['what']}: {finding['fix']}" for finding in findings)
     return {
-        finding["what"]: finding["fix"] for finding in findings if finding["rule"] != "advisories-outdated"
+        finding["what"]: finding["fix"]
+        for finding in findings
+        if finding["rule"] not in {"advisories-outdated", "no-receiver"}
     }
 
 

@@ -22,7 +22,7 @@ _PLACE = Path(__file__).resolve().parents[3] / ".cluster" / ".prometheus"
 
 
 def program(name: str) -> str:
-    """Return the path of `prometheus` or `promtool`; if it is missing, skip the test (fail in CI)."""
+    """Return the path of a program of Prometheus or Alertmanager; without it, skip the test (fail in CI)."""
     found = shutil.which(name, path=f"{_PLACE}/usr/bin:{os.environ['PATH']}")
     if found:
         return found

@@ -35,7 +35,7 @@ class Root(_Headed):
     headings: ClassVar[dict[str, str]] = {
         "Get started": "init, check, cluster up, dev, submit",
         "Every day": "cluster status, cluster logs, cluster release, task show, failed list, flower",
-        "Operate": "cluster, task, failed, queue, schedule, worker, host, broker",
+        "Operate": "cluster, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
     }

@@ -11,6 +11,7 @@ import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
+    alerts,
     broker,
     check,
     compose,
@@ -115,6 +116,7 @@ app.add_typer(task.commands, name="task")
 app.add_typer(failed.commands, name="failed")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(schedule.commands, name="schedule")
+app.add_typer(alerts.commands, name="alerts")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(login.commands, name="login")
 app.add_typer(producer.commands, name="producer")
@@ -187,6 +189,7 @@ def up(
       clusterkit cluster up --cluster lab --times
     """
     from clusterkit.ops.cli import views
+    from clusterkit.ops.config import monitoring
     from clusterkit.ops.operations.deploy import up
     from clusterkit.ops.operations.release import rollout
     from clusterkit.ops.remote import timings
@@ -203,6 +206,8 @@ def up(
         verbose=verbose,
     )
     done = up.up(loaded, stderr, options)
+    if nobody := monitoring.tells_nobody(loaded):
+        print_warnings(f"{nobody}: {monitoring.ADD_RECEIVER}")
     if as_json:
         taken = {"times": [asdict(each) for each in timings.by_task(done.ran)]} if show_times else {}
         print_json({**done.to_json(loaded), **taken})

@@ -42,6 +42,7 @@ _GROUPS_WITH_CLUSTER = (
     "producer",
     "worker",
     "tls",
+    "alerts",
 )
 
 

@@ -10,9 +10,11 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
+from clusterkit.ops.config import urls
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.queues.health import FAILED_RUNS
+from clusterkit.runtime.monitor.receivers import RECEIVER_FAILS
 from clusterkit.runtime.util.host_capacity import FULL_BYTES, FULL_SHARE
 
 if TYPE_CHECKING:
@@ -22,7 +24,29 @@ if TYPE_CHECKING:
 
 Value = TypeVar("Value", int, str)
 #: `page`: processing has stopped or is about to, so act now. `ticket`: investigate during working hours.
-Severity = Literal["page", "ticket"]
+#: `delivery`: about the way to the receivers, so each of them gets it.
+Severity = Literal["page", "ticket", "delivery"]
+#: The alert that calls `alerts.heartbeat`, and the one that `clusterkit alerts test` sends.
+HEARTBEAT, TEST = "ClusterkitHeartbeat", "ClusterkitTest"
+_OF_TASK: Final = "name={{ $labels.task | urlquery }}"
+#: Alert -> the page of Flower that shows it. All others link to the Overview, which lists the problems.
+LINKS: Final = {
+    "ClusterkitQueueWithoutConsumer": "queues",
+    "ClusterkitQueueStalled": "queues",
+    "ClusterkitQueueNearlyFull": "queues",
+    "ClusterkitBacklogGrows": "queues",
+    "ClusterkitQueuePausedLong": "queues",
+    "ClusterkitDeadLetters": "failures?source=dead",
+    "ClusterkitFailedTasksNearlyFull": "failures",
+    "ClusterkitWorkerNodeMissing": "workers",
+    "ClusterkitWorkerNodeStuck": "workers",
+    "ClusterkitWorkerNodeIdle": "workers",
+    "ClusterkitTasksWaitLong": f"tasks?state=WAITING&{_OF_TASK}",
+    "ClusterkitTasksFail": f"tasks?state=FAILURE&{_OF_TASK}",
+    "ClusterkitTasksRunAgain": f"tasks?{_OF_TASK}",
+    "ClusterkitSchedulerMissing": "schedule",
+    "ClusterkitPeriodicTaskFails": "schedule",
+}
 #: The runbook. Each alert's anchor is its name in lower case.
 PAGE: Final = "docs/howto/alerts.md"
 #: Matches a clusterkit metric and its label matchers in a PromQL expression.
@@ -61,8 +85,8 @@ class Alert:
     command: str
     """The first command to run when investigating."""
 
-    def rule(self, cluster: Cluster) -> dict[str, Any]:
-        """Return the rule in Prometheus' format, restricted to ``cluster``."""
+    def rule(self, cluster: Cluster, flower: str) -> dict[str, Any]:
+        """Return the rule in Prometheus' format, restricted to ``cluster``. ``flower`` is Flower's URL."""
         return {
             "alert": self.name,
             "expr": in_cluster(self.expr, cluster.name),
@@ -71,6 +95,7 @@ class Alert:
             "annotations": {
                 "summary": f"{cluster.name}: {self.summary}",
                 "description": f"{self.description} Run: {self.command}",
+                "link": flower + LINKS.get(self.name, ""),
                 "runbook": f"{PAGE}#{self.name.lower()}",
             },
         }
@@ -84,16 +109,55 @@ def in_cluster(expression: str, cluster: str) -> str:
     )
 
 
-def rules(cluster: Cluster, job: str) -> dict[str, Any]:
-    """Return the contents of the rule file. ``job`` is the name of the scrape job."""
+def rules(cluster: Cluster, job: str, monitor: str = "") -> dict[str, Any]:
+    """Return the contents of the rule file. ``job`` is the name of the scrape job.
+
+    The rules for the host ``monitor`` link to its own Flower, because the other monitors may be down, and
+    also watch its Alertmanager. Without ``monitor``, they are for the user's own Prometheus.
+    """
     alerts = [
         *_queue_alerts(cluster),
         *_node_alerts(cluster),
         *_task_alerts(cluster),
         *_storage_alerts(cluster),
         *_service_alerts(cluster, job),
+        *(_delivery_alerts(cluster) if monitor else ()),
     ]
-    return {"groups": [{"name": job, "rules": [alert.rule(cluster) for alert in alerts]}]}
+    flower = urls.flower(cluster, monitor)
+    group = [alert.rule(cluster, flower) for alert in alerts]
+    if monitor and cluster.alerts.heartbeat:
+        expr = f'vector(1) unless on () ALERTS{{alertname="{RECEIVER_FAILS}", alertstate="firing"}}'
+        group.append({"alert": HEARTBEAT, "expr": expr, "labels": {"cluster": cluster.name}})
+    return {"groups": [{"name": job, "rules": group}]}
+
+
+def _delivery_alerts(cluster: Cluster) -> Iterator[Alert]:
+    # Before 0.27, Alertmanager counts failures only by a receiver's type.
+    if types := cluster.alerts.called:
+        # A failure recurs every `group_interval`. This alert then fails too, until the receiver works again.
+        yield Alert(
+            RECEIVER_FAILS,
+            "delivery",
+            " or ".join(
+                f'label_replace(sum(increase(alertmanager_notifications_failed_total{{integration="{kind}"}}[3m]))'
+                f' > 0, "receiver", "{names.replace("|", " or ")}", "", "")'
+                for kind, names in _group_by_value((kind, name) for name, kind in types.items())
+            ),
+            "5m",
+            "alerts do not reach the receiver {{ $labels.receiver }}",
+            "The receiver refuses them, or does not answer.",
+            cluster.command("alerts test"),
+        )
+    if (monitors := len(cluster.group("monitors"))) > 1:
+        yield Alert(
+            "ClusterkitMonitorMissing",
+            "ticket",
+            f"max(alertmanager_cluster_members) < {monitors}",
+            "10m",
+            "a monitor is down, or cut off from the others",
+            "If the last monitor fails too, no alert is sent.",
+            cluster.command("cluster status"),
+        )
 
 
 def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:

@@ -1,6 +1,6 @@
 """Generate the Prometheus and Alertmanager configuration.
 
-All `monitors` hosts get identical files, so they raise identical alerts, which Alertmanager deduplicates.
+All `monitors` hosts raise alerts with identical labels, which Alertmanager deduplicates.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 import yaml
 
 from clusterkit.ops.config import alerts
+from clusterkit.ops.config.roles.shapes import static_file
+from clusterkit.ops.inventory.app_variables import SecretSource
 from clusterkit.ops.state.credentials.secrets import METRICS_USER
 
 if TYPE_CHECKING:
@@ -26,7 +28,17 @@ SCRAPE_TIMEOUT: Final = "25s"
 #: YAML line width, large enough to keep each expression on one line.
 _YAML_WIDTH: Final = 1_000
 _LOOPBACK: Final = "127.0.0.1"
-_RECEIVER: Final = "inventory"
+#: The next step after `tells_nobody`.
+ADD_RECEIVER: Final = "set `prometheus: true` and a receiver under `alerts` (docs/howto/alerts.md)"
+#: The file with the texts of the messages.
+TEMPLATES: Final = "messages.tmpl"
+
+
+def tells_nobody(cluster: Cluster) -> str:
+    """Return a sentence if ``cluster`` runs on hosts and has no receiver of alerts, or else ""."""
+    if cluster.on_hosts and not cluster.alerts.types:
+        return "if something breaks, this cluster tells nobody, because it has no receiver of alerts"
+    return ""
 
 
 def job_name(cluster: Cluster) -> str:
@@ -55,8 +67,8 @@ def to_yaml(content: dict[str, Any]) -> str:
     return yaml.safe_dump(content, sort_keys=False, width=_YAML_WIDTH)
 
 
-def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) -> dict[str, str]:
-    """Return the content of each configuration file, by name.
+def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str], host: str) -> dict[str, str]:
+    """Return the content of each configuration file on the monitor ``host``, by name.
 
     ``alert_secrets`` has the secrets that the inventory's `alerts` setting refers to.
     """
@@ -65,8 +77,9 @@ def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) 
     own = job(cluster, f"http://{_LOOPBACK}:{ports.metrics}", {"password": secrets.metrics[METRICS_USER]})
     alertmanager = {"static_configs": [{"targets": [f"{_LOOPBACK}:{ports.alertmanager}"]}]}
     texts = {
-        "rules.yml": alerts.rules(cluster, job_name(cluster)),
+        "rules.yml": alerts.rules(cluster, job_name(cluster), host),
         "prometheus.yml": {
+            "global": {"evaluation_interval": SCRAPE},
             "rule_files": ["rules.yml"],
             "alerting": {"alertmanagers": [alertmanager]},
             # The status learns only from this scrape whether Alertmanager answers.
@@ -74,23 +87,51 @@ def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) 
         },
         "alertmanager.yml": _alertmanager(cluster, alert_secrets),
     }
-    return {name: to_yaml(content) for name, content in texts.items()}
+    contents = {name: to_yaml(content) for name, content in texts.items()}
+    return contents | {TEMPLATES: static_file("prometheus", TEMPLATES)}
 
 
 def _alertmanager(cluster: Cluster, alert_secrets: Mapping[str, str]) -> dict[str, Any]:
     settings = cluster.alerts
-    receiver: dict[str, Any] = {"name": _RECEIVER}
-    if settings.webhook:
-        receiver["webhook_configs"] = [{"url": alert_secrets["webhook"]}]
-    if settings.mail_to:
-        login = {"auth_username": settings.mail_user, "auth_password": alert_secrets.get("mail_password", "")}
-        receiver["email_configs"] = [
-            {
-                "to": settings.mail_to,
-                "from": settings.mail_from,
-                "smarthost": settings.mail_server,
-                "send_resolved": True,
-                **(login if settings.mail_user else {}),
-            }
-        ]
-    return {"route": {"receiver": _RECEIVER, "group_by": ["alertname"]}, "receivers": [receiver]}
+    login = {"auth_username": settings.mail_user, "auth_password": alert_secrets.get("mail_password")}
+    mail = {"to": settings.mail_to, "from": settings.mail_from, "smarthost": settings.mail_server}
+    configs = {
+        "slack": {"api_url": alert_secrets.get("slack")},
+        "webhook": {"url": alert_secrets.get("webhook")},
+        "mail": mail | (login if settings.mail_user else {}),
+    }
+    for name, receiver in settings.receivers.items():
+        configs[name] = _with_values(receiver, f"receivers.{name}", alert_secrets)
+        del configs[name]["type"]
+    receivers: list[dict[str, Any]] = [{"name": "nobody"}]
+    routes: list[dict[str, Any]] = []
+    if settings.heartbeat:
+        ping = {"url": alert_secrets["heartbeat"], "send_resolved": False}
+        receivers.append({"name": "heartbeat", "webhook_configs": [ping]})
+        # Alertmanager repeats at the first `group_interval` after `repeat_interval`, which is each minute.
+        times = {"group_wait": "0s", "group_interval": "30s", "repeat_interval": "45s"}
+        routes.append({"receiver": "heartbeat", "matchers": [f'alertname="{alerts.HEARTBEAT}"'], **times})
+        routes.append({"receiver": "heartbeat", "matchers": [f'alertname="{alerts.TEST}"'], "continue": True})
+    for name, kind in settings.types.items():
+        receivers.append({"name": name, f"{kind}_configs": [{"send_resolved": True, **configs[name]}]})
+        severities = f"{settings.only.get(name, 'page|ticket')}|delivery"
+        routes.append({"receiver": name, "matchers": [f'severity=~"{severities}"'], "continue": True})
+    # The label `test` gives each test a group of its own, which waits for no earlier one.
+    route = {
+        "receiver": "nobody",
+        "group_by": ["alertname", "test"],
+        "group_interval": "2m",
+        "routes": routes,
+    }
+    return {"templates": [TEMPLATES], "route": route, "receivers": receivers}
+
+
+def _with_values(settings: dict[str, Any], path: str, values: Mapping[str, str]) -> dict[str, Any]:
+    """Return ``settings`` with the secrets' ``values`` in place of their sources."""
+    result = dict(settings)
+    for key, value in settings.items():
+        if isinstance(value, SecretSource):
+            result[key] = values[f"{path}.{key}"]
+        elif isinstance(value, dict):
+            result[key] = _with_values(value, f"{path}.{key}", values)
+    return result

@@ -18,9 +18,9 @@ def pages(cluster: Cluster) -> dict[str, str]:
     return urls
 
 
-def flower(cluster: Cluster) -> str:
-    """Return Flower's URL on the first monitor host."""
-    place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
+def flower(cluster: Cluster, host: str = "") -> str:
+    """Return Flower's URL on the monitor ``host``, or else on the first."""
+    place = f"{cluster.listen_address(host or cluster.group('monitors')[0])}:{cluster.ports.flower}"
     return f"{scheme(cluster)}://{place.removesuffix(':443')}/"
 
 

@@ -25,6 +25,7 @@ from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor import receivers
 from clusterkit.runtime.monitor.queues.health import replicas_in_sync
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.health.models import ServiceStatus
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.monitor.queues.health import Problem
 
 #: Seconds for each request, and between attempts.
 _TIMEOUT, _INTERVAL = 10.0, 1.0
@@ -63,7 +65,9 @@ def check(
         )
         for (host, name), what in faults.items()
     )
-    return (*failures, *jobs.history_remarks())
+    advice = f"find the reason with `{cluster.command('alerts test')}`"
+    refusals = (Finding(problem.what, advice, blocks=False) for problem in sorted(jobs.refusals))
+    return (*failures, *refusals, *jobs.history_remarks())
 
 
 def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
@@ -94,6 +98,7 @@ class _Jobs:
         self._file = ClusterFile.load(cluster.operator_file)
         #: Monitor -> what its recorder says about the history's period.
         self._periods: dict[str, str] = {}
+        self.refusals: set[Problem] = set()
         self._checks: dict[str, Callable[[str, str], str]] = {
             "scheduler": self._scheduler,
             "metrics": self._exporter,
@@ -218,4 +223,8 @@ class _Jobs:
         job = monitoring.job_name(self._cluster) if name == "prometheus" else name
         reply = self._get(host, "/prometheus/api/v1/query?query=up").raise_for_status().json()
         states = {series["metric"]["job"]: series["value"][1] for series in reply["data"]["result"]}
+        if name == "alertmanager":
+            self.refusals.update(
+                receivers.of_receivers(self._get(host, receivers.QUERY).raise_for_status().json())
+            )
         return "" if states.get(job) == "1" else f"Prometheus cannot scrape the job {job}"

@@ -19,7 +19,7 @@ _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: Set by clusterkit, or able to make a service load code from outside its release or skip its warm shutdown.
 RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET|REMAP_SIGTERM")
 REMAP_SIGTERM_EFFECT: Final = "would make a stopping worker kill its running tasks"
-_NO_SOURCE: Final = (
+NO_SOURCE: Final = (
     "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
 )
@@ -86,7 +86,7 @@ def _secret_source(value: Any) -> Any:
     # Any other value may be the secret itself, so the error must not include it.
     if isinstance(value, (dict, SecretSource)):
         return value
-    raise ValueError(_NO_SOURCE)
+    raise ValueError(NO_SOURCE)
 
 
 class SecretSource(Model):
@@ -112,7 +112,7 @@ class SecretSource(Model):
         if len(given) > 1:
             raise ValueError(f"has {len(given)} sources ({', '.join(given)}): keep one")
         if not given:
-            raise ValueError(_NO_SOURCE)
+            raise ValueError(NO_SOURCE)
         return self
 
     def __str__(self) -> str:

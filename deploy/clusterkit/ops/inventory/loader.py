@@ -344,7 +344,8 @@ class _Loader:
                 "secret_places": {
                     format_path(path): self._place(place)
                     for path, place in self.positions.items()
-                    if path[-2:-1] in {("secrets",), ("alerts",)}
+                    if path[-2:-1] == ("secrets",)
+                    or path[:1] == ("alerts",)
                     or path in {*_OF_EXISTING_SERVERS, ("env_file",)}
                 },
                 "warnings": tuple(self._line(warning) for warning in self.warnings),

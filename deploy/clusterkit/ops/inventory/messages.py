@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, get_args
+import re
+from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource
 from clusterkit.ops.inventory.hooks import Hooks
@@ -16,7 +17,6 @@ from clusterkit.ops.inventory.model import (
     WorkerNode,
 )
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime.contract.logins import LoginRole
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -115,11 +115,7 @@ def _bound(words: str, key: str) -> Callable[[ErrorDetails], str]:
 
 
 def _choice(error: ErrorDetails) -> str:
-    value, field = error["input"], error["loc"][-1]
-    model = _model_at(error["loc"][:-1])
-    choices = get_args(
-        LoginRole if error["loc"][0] == "logins" else model.model_fields[str(field)].annotation
-    )
+    value, choices = error["input"], re.findall(r"'([^']*)'", error["ctx"]["expected"])
     got = repr(value) if isinstance(value, str) else describe_value(value)
     message = f"must be one of {', '.join(choices)}; got {got}"
     hint = did_you_mean(value, choices) if isinstance(value, str) else ""

@@ -75,7 +75,9 @@ def test_files_and_their_commented_examples_match_the_schemas_that_they_name(sho
         assert errors(file.parent / text.splitlines()[0].partition("$schema=")[2], text) == []
     hosts = shop / "deploy/clusters/production/hosts.yml"  # the URLs replace these groups
     hosts.write_text(re.sub(r" +(brokers|results):.*\n", "", hosts.read_text()))
-    assert loader.load("production", shop).operator_networks
+    production = loader.load("production", shop)
+    assert production.operator_networks
+    assert (len(production.group("monitors")), list(production.alerts.called)) == (2, ["slack", "heartbeat"])
 
 
 @pytest.mark.parametrize("name", ["local", "production"])

@@ -6,15 +6,20 @@ Each line of a series is a metric and its values every 30 s, in promtool's notat
 
 from __future__ import annotations
 
+import inspect
 import re
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 import yaml
 
 from clusterkit.ops.config import alerts
+from clusterkit.ops.inventory.model import Alerts
+from clusterkit.runtime.monitor import flower
 from clusterkit.runtime.monitor.metrics import METRICS
 from tests.support.servers import prometheus
 from tests.tools.reference import ROOT
@@ -272,6 +277,14 @@ CASES = (
         {"source": "broker"},
         'clusterkit_source_up{source="broker"} 0x39 1x900',
     ),
+    # A refused notification is repeated every 2 minutes.
+    Case(
+        "ClusterkitReceiverFails",
+        ("4m", "7m", "14m"),
+        {"receiver": "slack"},
+        'alertmanager_notifications_failed_total{integration="slack"} 0 1x3 2x3 3x3 4x3 5x900',
+    ),
+    Case("ClusterkitMonitorMissing", ("9m", "11m", "21m"), {}, "alertmanager_cluster_members{} 1x39 2x900"),
     Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} 0x39 1x900'),
     Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} _x39 1x900'),
 )
@@ -354,6 +367,7 @@ QUIET = {
         clusterkit_store_memory_bytes{} 900x900
         clusterkit_store_memory_limit_bytes{} 0x900
         """,
+    "one lost notification": 'alertmanager_notifications_failed_total{integration="slack"} 0x20 1x900',
     "a queue that stalls for a minute": 'clusterkit_queue_stalled{queue="io"} 0x20 1x1 0x900',
     "a lot of tasks at once": 'clusterkit_queue_messages_ready{queue="io"} 0x20 100000-300x330 0x900',
     "a broker that is restarted": """
@@ -366,10 +380,20 @@ QUIET = {
 }
 
 
+def rules_of_a_monitor(inventory: Inventory) -> dict[str, Any]:
+    """Return the rules of the first of two monitors, with a receiver."""
+    cluster = inventory.load()
+    update = {
+        "members": {**cluster.members, "monitors": ("h1", "h2")},
+        "alerts": Alerts.model_validate({"slack": {"variable": "A"}}),
+    }
+    return alerts.rules(cluster.model_copy(update=update), JOB, "h1")
+
+
 def promtool(folder: Path, inventory: Inventory, tests: list[dict[str, Any]]) -> str:
     """Run ``tests`` against the rules and return promtool's failure output."""
     rules = folder / "rules.yml"
-    rules.write_text(yaml.safe_dump(alerts.rules(inventory.load(), JOB)))
+    rules.write_text(yaml.safe_dump(rules_of_a_monitor(inventory)))
     return prometheus.problems(rules, tests)
 
 
@@ -422,6 +446,7 @@ def test_the_store_alert_names_the_time_the_task_and_the_remedies(
             "summary": "test: the result store will be full in about 5h 0m 0s",
             "description": "Tasks then cannot finish. The results of pay take the most. Raise result_memory,"
             f" lower result_expires, or set ignore_result. Run: {inventory.load().command('cluster doctor')}",
+            "link": "https://h1/",
             "runbook": f"{alerts.PAGE}#clusterkitstorefills",
         },
     }
@@ -432,15 +457,28 @@ def test_the_store_alert_names_the_time_the_task_and_the_remedies(
 
 
 def test_each_alert_has_a_test_and_a_runbook_section(inventory: Inventory) -> None:
-    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    (group,) = rules_of_a_monitor(inventory)["groups"]
     names = {rule["alert"] for rule in group["rules"]}
     page = (ROOT / alerts.PAGE).read_text(encoding="utf-8")
     assert names == {case.alert for case in CASES}
     assert names == set(re.findall(r"^## (\w+)$", page, re.MULTILINE))
 
 
+def test_each_link_is_a_page_of_flower(inventory: Inventory) -> None:
+    (group,) = rules_of_a_monitor(inventory)["groups"]
+    assert alerts.LINKS.keys() <= {rule["alert"] for rule in group["rules"]}
+    for rule in group["rules"]:
+        link = urlsplit(rule["annotations"]["link"])
+        pages = [page for page in flower._PAGES if re.fullmatch(page.path, link.path)]
+        assert pages, f"Flower has no page {link.path}: correct alerts.LINKS"
+        source = inspect.getsource(sys.modules[pages[0].__module__])
+        assert all(f'"{name}"' in source for name in parse_qs(link.query)), (
+            f"{link.path} ignores {link.query}"
+        )
+
+
 def test_rules_use_existing_metrics_and_labels(inventory: Inventory) -> None:
-    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    (group,) = rules_of_a_monitor(inventory)["groups"]
     labels = {case.alert: set(case.labels) for case in CASES}
     for rule in group["rules"]:
         metrics = re.findall(r"clusterkit_\w+", rule["expr"])
@@ -453,6 +491,6 @@ def test_rules_use_existing_metrics_and_labels(inventory: Inventory) -> None:
 )
 def test_stuck_threshold_follows_the_time_limit(inventory: Inventory, profile: str, longest: str) -> None:
     inventory.settings(queues=f"queues: {{default: {{}}, cpu: {{profile: {profile}}}, io: {{}}}}")
-    (group,) = alerts.rules(inventory.load(), JOB)["groups"]
+    (group,) = rules_of_a_monitor(inventory)["groups"]
     (stuck,) = (rule["expr"] for rule in group["rules"] if rule["alert"] == "ClusterkitWorkerNodeStuck")
     assert re.search(rf'node=~"\((cpu|cpu\|io)\)@\.\+"}}\[{longest}\]', stuck)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,7 +11,7 @@ import pytest
 import yaml
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import monitoring, network, urls
+from clusterkit.ops.config import alerts, monitoring, network, urls
 from clusterkit.ops.config.roles import prometheus as role
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import playbook
@@ -35,7 +36,7 @@ alerts:
 
 def files(cluster: Cluster) -> dict[str, str]:
     """Return the text of each file that monitors get."""
-    return monitoring.files(cluster, secrets.of(cluster), app_environment.load(cluster).alerts)
+    return monitoring.files(cluster, secrets.of(cluster), app_environment.load(cluster).alerts, "h1")
 
 
 def test_no_page_when_prometheus_is_disabled(inventory: Inventory) -> None:
@@ -63,11 +64,45 @@ def test_receivers_come_from_the_inventory_with_resolved_secrets(
 ) -> None:
     monkeypatch.setenv("TEST_WEBHOOK", "https://chat.example.org/hooks/hunter3")
     inventory.settings(x=ALERTS)
-    (receiver,) = yaml.safe_load(files(inventory.load())["alertmanager.yml"])["receivers"]
-    assert receiver["webhook_configs"] == [{"url": "https://chat.example.org/hooks/hunter3"}]
-    (mail,) = receiver["email_configs"]
+    _, webhook, mailbox = yaml.safe_load(files(inventory.load())["alertmanager.yml"])["receivers"]
+    assert webhook["webhook_configs"] == [
+        {"url": "https://chat.example.org/hooks/hunter3", "send_resolved": True}
+    ]
+    (mail,) = mailbox["email_configs"]
     assert (mail["to"], mail["smarthost"]) == ("ops@example.org", "smtp.example.org:587")
     assert (mail["auth_username"], mail["auth_password"]) == ("cluster", "hunter2")
+
+
+def test_a_further_receiver_reads_its_secrets_by_its_name(inventory: Inventory) -> None:
+    login = "http_config: {basic_auth: {username: me, password: {file: secrets.yml}}}"
+    receiver = f"{{type: webhook, url: {{command: echo http://a}}, {login}}}"
+    inventory.settings(x=f"prometheus: true\nalerts:\n  receivers:\n    own: {receiver}")
+    inventory.write("other: x", "secrets.yml")
+    (inventory.directory / "secrets.yml").chmod(0o600)
+    with pytest.raises(
+        PreflightError,
+        match=r"all.yml:10: alerts.receivers.own.* own_http_config_basic_auth_password",
+    ):
+        files(inventory.load())
+    inventory.write("own_http_config_basic_auth_password: hunter2", "secrets.yml")
+    cluster = inventory.load()
+    _, own = yaml.safe_load(files(cluster)["alertmanager.yml"])["receivers"]
+    assert own["webhook_configs"][0]["http_config"] == {
+        "basic_auth": {"username": "me", "password": "hunter2"}
+    }
+    assert "hunter2" not in cluster.model_dump_json()
+
+
+@pytest.mark.component
+@pytest.mark.parametrize("number", [0, 1])
+def test_alertmanager_accepts_the_examples_of_the_guide(inventory: Inventory, number: int) -> None:
+    inventory.settings(x=re.findall(r"(?s)```yaml\n(.*?)```", (ROOT / alerts.PAGE).read_text())[number])
+    cluster = inventory.load()
+    values = dict.fromkeys(cluster.alerts.secrets, "https://example.org/")
+    text = monitoring.files(cluster, secrets.of(cluster), values, "h1")["alertmanager.yml"]
+    command = [prometheus.program("amtool"), "check-config", "/dev/stdin"]
+    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_reports_missing_alert_secret_with_its_location(
@@ -89,6 +124,21 @@ def test_reports_missing_alert_secret_with_its_location(
         (
             "prometheus: true\nalerts: {webhook: https://chat.example.org/hunter2}",
             "alerts.webhook: must name the source of the secret",
+        ),
+        *(
+            (f"prometheus: true\nalerts: {{{settings}}}", message)
+            for settings, message in {
+                "receivers: {a: {type: telegram, bot_token: hunter2}}": "receivers.a: bot_token must name",
+                "receivers: {a: {type: slack, api_url: hunter2}}": "api_url must name the source",
+                "receivers: {a: {type: sns, sigv4: {secret_key: hunter2}}}": "secret_key must name",
+                "receivers: {a: {type: slack, api_url: {file: 1}}}": "receivers.a",
+                "receivers: {a: {routing_key: {variable: A}}}": "needs a type",
+                "receivers: {slack: {type: slack}}": "invalid name 'slack'",
+                "slack: {variable: A}, only: {mail: page}": "only names 'mail', but the receivers are",
+                "slack: {variable: A}, only: {slack: pages}": "must be one of page, ticket",
+                "slack: {variable: A}, only: {slack: ticket}": "no receiver takes the severity `page`",
+                "heartbeat: {variable: A}": "no receiver takes the severity `page`",
+            }.items()
         ),
         ("prometheus: true\nalerts: {webhok: {variable: A}}", "unknown key. Did you mean 'webhook'?"),
         (

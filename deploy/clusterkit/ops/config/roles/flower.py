@@ -11,6 +11,7 @@ from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set,
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract import logins
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.monitor.receivers import PORT_VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,12 +68,14 @@ def services_in(
         "content": cluster_files.text(cluster, secrets, "retry"),
     }
 
+    prometheus = {PORT_VARIABLE: str(cluster.ports.prometheus)} if cluster.prometheus else {}
+
     def service(name: str, command: str, *reads: File) -> Service:
         return {
             "name": name,
             "command": f"{programs}/{command}",
             "working_directory": f"{directory}/state",
-            "environment": {CONFIG_VARIABLE: own["path"], "CLUSTERKIT_SERVICE": name},
+            "environment": {CONFIG_VARIABLE: own["path"], "CLUSTERKIT_SERVICE": name, **prometheus},
             "stop_timeout": 15,
             "start_seconds": 2,
             "priority": 500,

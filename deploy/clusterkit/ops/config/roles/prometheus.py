@@ -6,6 +6,7 @@ import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import monitoring, sizes
+from clusterkit.ops.config.monitoring import TEMPLATES
 from clusterkit.ops.config.roles import proxy
 from clusterkit.ops.config.roles.shapes import service_set
 
@@ -46,7 +47,7 @@ def entries(
         {"path": f"{home}/alertmanager", "owner": proxy.USER},
         {"path": f"{home}/alertmanager/data", "owner": proxy.USER},
     ]
-    files = _files(cluster, monitoring.files(cluster, secrets, alert_secrets))
+    texts = {host: monitoring.files(cluster, secrets, alert_secrets, host) for host in hosts}
     urls = {
         "prometheus": f"http://127.0.0.1:{cluster.ports.prometheus}/prometheus/-/ready",
         "alertmanager": f"http://127.0.0.1:{cluster.ports.alertmanager}/-/ready",
@@ -59,8 +60,9 @@ def entries(
                 services(cluster, host, (disks or {}).get(host, 0)),
                 user=_USER,
                 directories=directories,
-                files=files,
+                files=_files(cluster, texts[host]),
             ),
+            "trial": texts[host]["alertmanager.yml"],
             "urls": urls,
             "unused": "",
         }
@@ -84,6 +86,7 @@ def _files(cluster: Cluster, texts: dict[str, str]) -> list[File]:
     ]
     return [
         *files,
+        {"path": f"{home}/alertmanager/{TEMPLATES}", "content": texts[TEMPLATES], "owner": proxy.USER},
         {
             "path": f"{home}/alertmanager/alertmanager.yml",
             "content": texts["alertmanager.yml"],
@@ -123,6 +126,8 @@ def services(cluster: Cluster, host: str, disk: int = 0) -> list[Service]:
             "name": "alertmanager",
             "command": f"/usr/bin/prometheus-alertmanager --config.file={alertmanager}/alertmanager.yml"
             f" --storage.path={alertmanager}/data --web.listen-address=127.0.0.1:{ports.alertmanager}"
+            # `alerts test` needs the receivers' successes, which are logged only at this level.
+            " --log.level=debug"
             f" --web.external-url={page} --web.route-prefix=/ --cluster.listen-address={peering}",
             "working_directory": alertmanager,
             "user": proxy.USER,

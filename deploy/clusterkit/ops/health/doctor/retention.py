@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.config import monitoring
 from clusterkit.ops.health import problems, store_problems
 from clusterkit.ops.health.doctor.rules import rule
 from clusterkit.ops.health.findings import Finding, Severity
@@ -162,6 +163,13 @@ def restart_pending(facts: Facts) -> Iterator[Finding]:
                 seen="; ".join(checked.restart_reasons),
                 fix=f"run {stop}, reboot the host, and run {start}",
             )
+
+
+@rule(Severity.NOTE, "docs/howto/alerts.md")
+def no_receiver(facts: Facts) -> Iterator[Finding]:
+    """Report a cluster on hosts that sends no alerts. Ignore this if your own Prometheus sends them."""
+    if nobody := monitoring.tells_nobody(facts.cluster):
+        yield Finding(nobody, monitoring.ADD_RECEIVER, seen="no receiver under `alerts`")
 
 
 @rule(Severity.NOTE, "docs/history.md#what-is-kept")

@@ -53,8 +53,8 @@ LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
 #: Installation directory with systemd. With supervisor, `home` sets it.
 SYSTEM_HOME: Final = Path("/opt/clusterkit")
 
-#: Keys that are never passed to Ansible, so their values may contain Jinja syntax.
-UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks")
+#: Keys that Ansible never evaluates, so their values may contain Jinja syntax.
+UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks", "receivers")
 
 
 class Settings(Model):
@@ -312,7 +312,7 @@ class Settings(Model):
     default [follows each monitor's disk](limits.md#monitoring-and-logs). Requires `prometheus: true`."""
 
     alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
-    """Receivers of alerts; requires `prometheus: true`. If unset, alerts appear only in Prometheus."""
+    """Receivers of alerts; requires `prometheus: true`. Without a receiver, nobody is told."""
 
     rabbitmq_packages: str = ""
     """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (a path as in

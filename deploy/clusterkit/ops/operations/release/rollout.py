@@ -436,7 +436,10 @@ class Rollout:
     def install_plays(self) -> Plays:
         """The hosts that need packages, and those that need the release."""
         hosts = dict.fromkeys(host for role in APP_ROLES for host in self.plays.get(role, ()))
-        return {"packages": self.plays.get("packages", []), "release": list(hosts)}
+        # The play that installs Alertmanager also validates its configuration.
+        monitors = self.plays.get("prometheus", []) if self.cluster.alerts.types else []
+        packages = dict.fromkeys([*self.plays.get("packages", []), *monitors])
+        return {"packages": list(packages), "release": list(hosts)}
 
     def adopt(self, cluster: Cluster) -> bool:
         """Continue with ``cluster`` and the installed app's settings. Return whether anything changed."""

@@ -101,7 +101,10 @@ def load(cluster: Cluster) -> AppEnvironment:
             for service, variables in declared(cluster).items()
         },
         {
-            key: reader.value(key, Origin(source, f"alerts.{key}"))
+            # In a file, `receivers.oncall.routing_key` is called `oncall_routing_key`.
+            key: reader.value(
+                key.removeprefix("receivers.").replace(".", "_"), Origin(source, f"alerts.{key}")
+            )
             for key, source in cluster.alerts.secrets.items()
         },
     )

@@ -21,7 +21,7 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, WRITE_TEST
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.monitor import timetable
+from clusterkit.runtime.monitor import receivers, timetable
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.metrics import Metrics
@@ -111,6 +111,8 @@ class Site:
                 problems.append(f"the {server} does not answer")
         if self.recorder and (problem := self.recorder.problem()):
             problems.append(problem)
+        if port := os.environ.get(receivers.PORT_VARIABLE):
+            problems += receivers.on_this_host(port, _TIMEOUT)
         return problems
 
     def _of_broker(self) -> Iterator[str]:

@@ -96,6 +96,7 @@ TESTED_SEPARATELY = {
     "erlang-unsupported",
     "exposed-server-vulnerable",
     "no-backup",
+    "no-receiver",
     "not-replicated",
     "queue-fills-disk",
     "queue-paused",
@@ -315,6 +316,14 @@ def test_reports_missing_or_outdated_backup(inventory: Inventory) -> None:
     (old,) = retention.no_backup.check(replace(facts, backed_up=facts.secrets_changed - 60))
     assert old.what == "passwords or certificates changed since the last backup"
     assert list(retention.no_backup.check(replace(facts, backed_up=facts.secrets_changed + 60))) == []
+
+
+def test_reports_a_cluster_on_hosts_that_tells_nobody(inventory: Inventory) -> None:
+    facts = recorded("healthy", inventory, backend="systemd")
+    (finding,) = retention.no_receiver.check(facts)
+    assert "this cluster tells nobody" in finding.what
+    inventory.settings(x="prometheus: true\nalerts: {slack: {variable: A}}")
+    assert list(retention.no_receiver.check(replace(facts, cluster=inventory.load()))) == []
 
 
 def test_reports_unreplicated_data_only_with_enough_hosts(inventory: Inventory) -> None:
