@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
+import re
 import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
@@ -18,8 +20,12 @@ from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.records.releases import Record
+from tests.support.harness import ROOT
+from tests.support.servers.receivers import SLACK_PATH, Receivers
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from clusterkit.ops.state.records.releases import How
     from tests.unit.ops.conftest import Inventory
 
@@ -145,3 +151,19 @@ def test_failed_notification_is_only_reported(deployments: Deployments) -> None:
         "`echo no such chat; exit 4` failed with exit code 4\n  no such chat"
         in deployments.printed.getvalue()
     )
+
+
+def test_slack_accepts_the_documented_notification(
+    inventory: Inventory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (example,) = re.findall(
+        r"(?s)```yaml\n(hooks:\n  notify.*?)```", (ROOT / "docs/reference/deployments.md").read_text()
+    )
+    deployments = Deployments(inventory)
+    inventory.settings(x=example)
+    with contextlib.closing(Receivers("127.0.0.1", tmp_path)) as receivers:
+        monkeypatch.setenv("SLACK_WEBHOOK", receivers.url + SLACK_PATH)
+        monkeypatch.setenv("no_proxy", "*")
+        deployments.deploy("r1")
+    assert receivers.slack, deployments.printed.getvalue()
+    assert re.fullmatch(r"test: up r1 by .+: ok ", receivers.slack[0]["text"])
