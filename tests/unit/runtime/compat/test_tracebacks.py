@@ -21,13 +21,16 @@ from clusterkit.runtime.worker.execute import runs
 einfo: Any = billiard.einfo
 #: From a second copy of billiard's module, because an earlier test may have applied the patch.
 UNPATCHED = runpy.run_path(einfo.__file__)["_Code"].__init__
-UNPATCHED_FORMAT = runpy.run_path(traceback.__file__)["StackSummary"].format_frame_summary
+STANDARD = runpy.run_path(traceback.__file__)
 
 
 @pytest.fixture(autouse=True)
 def _unpatch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(einfo._Code, "__init__", UNPATCHED)
-    monkeypatch.setattr(traceback.StackSummary, "format_frame_summary", UNPATCHED_FORMAT)
+    monkeypatch.setattr(
+        traceback.StackSummary, "format_frame_summary", STANDARD["StackSummary"].format_frame_summary
+    )
+    monkeypatch.setattr(traceback, "_get_code_position", STANDARD["_get_code_position"])
 
 
 def act(action: str, depth: int = 0) -> None:

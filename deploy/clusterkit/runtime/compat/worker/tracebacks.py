@@ -7,13 +7,12 @@ place its carets, once for the ``einfo`` and once for the log.
 
 from __future__ import annotations
 
+import functools
 import traceback
-from typing import TYPE_CHECKING, Any, Final
+from types import CodeType
+from typing import Any, Final
 
 from billiard import einfo
-
-if TYPE_CHECKING:
-    from types import CodeType
 
 #: Functions that a process remembers. The positions of a function of 50 lines take about 30 KB.
 MAX_FUNCTIONS: Final = 256
@@ -41,7 +40,7 @@ def patch_code_copies() -> None:
 
 
 def patch_frame_texts() -> None:
-    """Patch `traceback` to format each place in the source once, unless it shows colours or variables."""
+    """Patch `traceback` to find and format each place in the source once, except with colours or locals."""
     format_frame: Any = traceback.StackSummary.format_frame_summary
     known: dict[tuple[Any, ...], str] = {}
 
@@ -65,3 +64,17 @@ def patch_frame_texts() -> None:
         return text
 
     traceback.StackSummary.format_frame_summary = format_frame_summary  # type: ignore[method-assign]
+    if find := getattr(traceback, "_get_code_position", None):
+        traceback._get_code_position = functools.partial(_position, find, {})  # type: ignore[attr-defined]
+
+
+def _position(find: Any, known: dict[tuple[int, int], Any], code: Any, instruction_index: int) -> Any:
+    """Return the source position of an instruction. Python passes all earlier instructions to ``find`` it."""
+    if type(code) is not CodeType:  # billiard's copy
+        return find(code, instruction_index)
+    key = id(code), instruction_index
+    if (entry := known.get(key)) is None:
+        if len(known) >= _MAX_FRAMES:
+            known.clear()
+        entry = known[key] = code, find(code, instruction_index)  # the entry keeps its id in use
+    return entry[1]
