@@ -105,6 +105,7 @@ class Run:
         self.unchanged = set(options["unchanged"])
         self.log_starts = options["log_starts"]
         self.exited = options["exited"]
+        self.leaving = options["leaving"]
         # Log output of the discarded services.
         self.logged: list[str] = []
 
@@ -194,7 +195,7 @@ class Run:
         failed = [name for name in self.log_starts if name in self.installed]
         self.logged += [self._log(name, exited=name in self.exited) for name in failed]
         if not self.check_mode:
-            again = discard(self.backend, new, self.timeout)
+            again = discard(self.backend, new, self.timeout, self.leaving)
             self.logged += [f"{name} had been stopped, and was started again" for name in again]
         return new
 

@@ -31,8 +31,6 @@ SERVICE: dict[str, dict[str, Any]] = {
     # Instead of a restart, the new version runs next to the old one in another slot, such as worker-cpu.b,
     # until it is promoted or discarded. `{slot}` in the command and the environment becomes the suffix.
     "handover": _default(value=False),
-    # With `handover`: the old slot exits before the new one starts, and restarts if the new one is discarded.
-    "stop_first": _default(value=False),
     # The remaining options apply only with systemd.
     "user": _default(""),  # created if missing; if empty, the set's user
     # The main process is killed after this long without an sd_notify keep-alive; 0 turns that off. With a
@@ -66,6 +64,9 @@ SERVICES: dict[str, dict[str, Any]] = {
     # Unlisted services with `handover` keep running (`leaving`) until a run without this option, and new ones
     # are `joining`. If a service replaces another, the caller must check that the new services are ready.
     "keep_serving": _default(value=False),
+    # Services with `handover` whose old slot exits before the new one starts, and restarts if the new one is
+    # discarded. If such a service is new on the host, the same goes for the `leaving` services.
+    "stop_first": _default([], elements="str"),
     "wait": _default(value=True),  # if false, check later with the state `started` of `service_control`
     "urls": _default([], elements="str"),  # wait until each responds with HTTP 200
     # Both are required with supervisor. supervisord must be in an environment that has the kit.
@@ -94,4 +95,5 @@ CONTROL: dict[str, dict[str, Any]] = {
     "unchanged": _default([], elements="str"),  # were running already, so `started` lets each exit once
     "log_starts": _default({}),  # from `services`; a failed service's log is shown from these positions
     "exited": _default([], elements="str"),  # `discarded` adds their exit status to that output
+    "leaving": _default([], elements="str"),  # from `services`; `discarded` starts those that were stopped
 }

@@ -247,18 +247,16 @@ class Run:
         self.changes.log_starts = {n: self._backend.log_end(n, recent=n not in restart) for n in names}
         # The caller's readiness check is faster and more thorough than waiting for `start_seconds`.
         handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
-        alone = {
-            base(service["name"])
-            for service in self.services
-            if service["stop_first"] and service["name"] in restart
-        }
+        alone = set(map(base, restart)).intersection(self._options["stop_first"])
+        if alone - set(map(base, self._own)):  # it may be a renamed service
+            alone |= set(map(base, self._own.keys() - names)) - set(map(base, names))
         try:
             if old := [n for n in self._own.keys() - names if base(n) in alone and self._states[n].alive]:
                 self._backend.stop(old)
             wait = self._options["wait"] and not handing_over
             self._backend.start(names, restart, self._options["timeout"], wait=wait)
         except ServiceManagerError:
-            discard(self._backend, self.changes.joining, self._options["timeout"])
+            discard(self._backend, self.changes.joining, self._options["timeout"], self.changes.leaving)
             raise
         if self._options["keep_serving"] or self.changes.joining or not wait:  # the caller checks them later
             self._load_states(restart)

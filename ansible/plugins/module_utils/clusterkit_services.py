@@ -174,17 +174,17 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.0
     return True
 
 
-def discard(backend: Backend, names: Iterable[str], timeout: float) -> list[str]:
+def discard(backend: Backend, names: Iterable[str], timeout: float, leaving: Iterable[str]) -> list[str]:
     """Stop the new service instances `names`. Uninstall each instance that exits within 5 seconds.
 
-    Then start the instances that were stopped for them (`stop_first`), and return their names. Raise
-    ServiceFailedError if one of those does not run within `timeout` seconds.
+    Then start the instances that were stopped for them (`stop_first`), also among `leaving`, and return their
+    names. Raise ServiceFailedError if one of those does not run within `timeout` seconds.
     """
     names = set(names)
     if not names:
         return []
     backend.retire(names)
-    services = set(map(base, names))
+    services = set(map(base, (*names, *leaving)))
     active = [
         n for n, service in backend.installed().items() if service.mark == ACTIVE and base(n) in services
     ]
@@ -194,7 +194,9 @@ def discard(backend: Backend, names: Iterable[str], timeout: float) -> list[str]
         return {name for name, state in backend.states(names).items() if state.alive}
 
     if stopped:
-        backend.stop(name for name in left() if base(name) in map(base, stopped))
+        # An instance whose predecessor still runs may finish its work.
+        serving = {base(name) for name in active if name not in stopped}
+        backend.stop(name for name in left() if base(name) not in serving)
         backend.start(stopped, set(stopped), timeout)
     wait_until(lambda: not left(), _DISCARD_GRACE)
     backend.forget(names - left())

@@ -449,10 +449,10 @@ def test_failed_new_slot_is_removed_and_old_keeps_running(supervised: Call, call
     assert supervised([handed_over("a"), handed_over("b")])["joining"] == []
 
 
-def holding(lock: Path, version: str, then: str = "exec sleep 1000") -> dict[str, Any]:
-    """Return a `stop_first` service that logs whether it gets ``lock``, which it holds until it is killed."""
+def holding(lock: Path, version: str, then: str = "exec sleep 1000", name: str = "a") -> dict[str, Any]:
+    """Return a service that logs whether it gets ``lock``, which it holds until it is killed."""
     take = f"trap '' TERM; exec 9>{lock}; flock -n 9 && echo {version} >>{lock}.log || echo busy >>{lock}.log"
-    return handed_over("a", f'/bin/sh -c "{take}; {then}"', stop_first=True, stop_timeout=1)
+    return handed_over(name, f'/bin/sh -c "{take}; {then}"', stop_timeout=1)
 
 
 def holders(lock: Path, count: int) -> list[str]:
@@ -468,7 +468,7 @@ def test_stop_first_never_runs_two_slots(
     lock = home.with_name("model")
     supervised([holding(lock, "one")])
     holders(lock, 1)
-    assert supervised([holding(lock, "two")], keep_serving=True)["joining"] == [
+    assert supervised([holding(lock, "two")], keep_serving=True, stop_first=["a"])["joining"] == [
         {"name": "a.b", "replaces": "a"}
     ]
     holders(lock, 2)
@@ -476,11 +476,22 @@ def test_stop_first_never_runs_two_slots(
         logged = control(call, home, then, services=["a.b"])["logged"]
         assert logged == ["a had been stopped, and was started again"] * len(last)
     else:  # the run was interrupted
-        supervised([holding(lock, "three")], keep_serving=True)
+        supervised([holding(lock, "three")], keep_serving=True, stop_first=["a"])
     assert holders(lock, 2 + len(last)) == ["one", "two", *last]
     assert {name: state["state"] for name, state in states(call, home).items()} == {
         "a" if last else "a.b": "RUNNING"
     }
+
+
+def test_stop_first_covers_a_renamed_service(supervised: Call, call: Call, home: Path) -> None:
+    lock = home.with_name("model")
+    supervised([holding(lock, "one")])
+    holders(lock, 1)
+    applied = supervised([holding(lock, "two", name="b")], keep_serving=True, stop_first=["b"])
+    holders(lock, 2)
+    control(call, home, "discarded", services=["b"], leaving=applied["leaving"])
+    assert holders(lock, 3) == ["one", "two", "one"]
+    assert {name: state["state"] for name, state in states(call, home).items()} == {"a": "RUNNING"}
 
 
 def test_stop_first_restarts_the_old_slot_if_the_new_one_cannot_start(
@@ -489,7 +500,7 @@ def test_stop_first_restarts_the_old_slot_if_the_new_one_cannot_start(
     lock = home.with_name("model")
     supervised([holding(lock, "one")])
     holders(lock, 1)
-    failed = supervised([holding(lock, "two", then="exit 3") | {"start_seconds": 20}])
+    failed = supervised([holding(lock, "two", then="exit 3") | {"start_seconds": 20}], stop_first=["a"])
     assert "a.b does not stay up" in failed["msg"]
     assert holders(lock, 3)[-1] == "one"
     assert {name: state["state"] for name, state in states(call, home).items()} == {"a": "RUNNING"}

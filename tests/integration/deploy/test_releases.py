@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import uuid
 from collections import Counter
@@ -32,6 +33,7 @@ from tests.support.clusters.load import (
 from tests.support.commands.maketargets import MAKE
 from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
+from tests.support.servers.ports import free_ports
 
 pytestmark = pytest.mark.redeploys()
 APP: dict[str, Any] = {
@@ -568,6 +570,108 @@ def ship(order{express}):
 def purge(n{dry_run}, **kwargs):
     return "counted" if locals().get("dry_run") else "purged"
 """
+
+
+#: A node serves metrics and clears its scratch folder as it starts. A task lasts until its node must stop.
+RECEIVERS = """
+import pathlib, shutil, socket, threading
+from celery import signals
+folder = pathlib.Path({folder!r})
+
+@signals.worker_init.connect
+def clear_scratch(**_):
+    shutil.rmtree(folder / "scratch", ignore_errors=True)
+    (folder / "scratch").mkdir()
+
+@signals.worker_ready.connect
+def serve_metrics(**_):
+    server = socket.create_server(("127.0.0.1", {port}))
+    def answer():
+        while True:
+            with server.accept()[0] as client:
+                client.sendall(VERSION.encode())
+    threading.Thread(target=answer, daemon=True).start()
+
+@signals.worker_shutting_down.connect
+def announce_stop(**_):
+    (folder / f"{{VERSION}} stops").touch()
+
+def record(task, run, number, what):
+    if what == "start":
+        for part in range(15):
+            (folder / "scratch" / str(part)).touch()
+        (folder / "started").touch()
+        while not (folder / f"{{VERSION}} stops").exists():
+            time.sleep(0.1)
+        (folder / "parts").write_text(str(len(list((folder / "scratch").iterdir()))))
+"""
+
+
+def served(port: int) -> str:
+    """Return the version that answers on the port of `RECEIVERS`, or "" if nothing listens."""
+    with contextlib.suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)) as server:
+        return server.recv(100).decode()
+    return ""
+
+
+@pytest.mark.long
+def test_stopping_first_covers_failures_rollbacks_and_the_removal_of_receivers(
+    cluster: LocalCluster, source: Path, tmp_path: Path
+) -> None:
+    (port,) = free_ports(1)
+    receivers = RECEIVERS.format(folder=str(tmp_path), port=port)
+    new_version(source, "added", receivers)
+    planned = json.loads(cluster.make("cluster-plan", "JSON=1", code=17).stdout)
+    assert any("the old node stops first for work" in note for note in planned["notes"])
+    release(cluster)
+
+    new_version(source, "broken", receivers, "signals.worker_init.connect(lambda **_: exit(3), weak=False)")
+    assert "had been stopped, and was started again" in cluster.make("cluster-release", code=8).stderr
+    eventually(lambda: served(port) == "added", what="the old node is back", cluster=cluster)
+
+    new_version(source, "beside", receivers)
+    settings = cluster.variables.read_text()
+    try:
+        cluster.settings(**APP | {"app_source": str(source), "canary": {"require_evidence": True}})
+        assert "nothing was changed" in cluster.make("cluster-release", code=8).stderr
+        secrets = {"WORDS": {"command": "echo already in use"}}
+        nodes = [node | {"stop_first": False} for node in APP["worker_nodes"]]
+        cluster.settings(**APP | {"app_source": str(source), "worker_nodes": nodes, "secrets": secrets})
+        (warning,) = release(cluster)["failures"]
+    finally:
+        cluster.variables.write_text(settings)
+    assert "ledger.app.serve_metrics, a receiver of worker_ready, raised OSError" in warning
+    assert "already in use" not in warning, "secrets are redacted"
+    cluster.wait_for_problems("Address already in use")
+
+    cluster.make("cluster-rollback")
+    assert served(port) == "added"
+    cluster.make("cluster-restart", "SERVICE=worker-work")
+    eventually(lambda: served(port) == "added", what="the node has restarted", cluster=cluster)
+    new_version(source, "removed")
+    assert "stops first" in release(cluster)["missing_evidence"]
+    new_version(source, "plain")
+    assert "stops first" not in release(cluster)["missing_evidence"]
+    cluster.healthy()
+
+
+@pytest.mark.gate
+def test_a_node_with_start_up_receivers_stops_before_its_replacement_starts(
+    cluster: LocalCluster, source: Path, tmp_path: Path
+) -> None:
+    (port,) = free_ports(1)
+    receivers = RECEIVERS.format(folder=str(tmp_path), port=port)
+    new_version(source, "old", receivers)
+    release(cluster)
+    wait_for_old_node(cluster)
+    result = cluster.producer().send_task("ledger.app.work", ["parts", 0, 0])
+    eventually((tmp_path / "started").exists, what="the task has written its parts", cluster=cluster)
+    new_version(source, "new", receivers)
+    rolled = release(cluster)
+    assert result.get(timeout=WAIT_TIMEOUT) == "old"
+    wait_for_old_node(cluster)
+    assert ((tmp_path / "parts").read_text(), served(port)) == ("15", "new")
+    assert "stops first" in rolled["missing_evidence"]
 
 
 @pytest.mark.gate

@@ -24,7 +24,8 @@ SETTINGS: Final[dict[str, Any]] = {
     "drills": True,
     "queues": {"default": {}, "cpu": {}, "io": {}, "box": {}},
     "worker_nodes": [
-        {"name": "cpu", "pool": "prefork", "queues": ["cpu", "default"], "concurrency": 3},
+        {"name": "cpu", "pool": "prefork", "queues": ["cpu", "default"], "concurrency": 3}
+        | {"stop_first": False},  # despite the receiver in `_MODEL`
         {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 20, "hosts": [*GPU_HOSTS]}
         | {"devices": [GPU], "stop_first": True, "watchdog_timeout": 40},
         {

@@ -6,6 +6,7 @@
     - name: Run the worker nodes
       services:
         keep_serving: "{{ worker_wait }}"
+        stop_first: "{{ cluster_stop_first | default([]) }}"
         wait: "{{ worker_wait }}"
       args: "{{ worker_data.service_set }}"
       register: __worker_applied
@@ -27,6 +28,7 @@
         log_starts: >-
           {{ __worker_applied.log_starts | dict2items
           | selectattr('key', 'equalto', ansible_failed_result.service | default('')) | items2dict }}
+        leaving: "{{ __worker_applied.leaving | default([]) }}"
         exited: "{{ ansible_failed_result.exited | default([]) }}"
       register: __worker_discarded
       when: (__worker_joining or __worker_applied.started | default([])) | length > 0

@@ -22,7 +22,7 @@ from clusterkit.ops.config import app_report, app_settings, cluster_files, route
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, store_size
 from clusterkit.ops.health.models import Hosts, ServiceStatus
-from clusterkit.ops.operations.release import compatibility
+from clusterkit.ops.operations.release import compatibility, rollout
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.ops.state.credentials.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"
@@ -138,11 +139,19 @@ def up(
             secret_store.forget(cluster)
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"], manifest["signatures"], report.marks())
-            advice = f"clusterkit compose status; {compose.command_line('logs')}"
-            probes = checks.verify(_with_replicas(project), progress, lambda _: advice)
-            checks.verify_scheduler(cluster, progress, advice)
+            probes = _verify(_with_replicas(project), environment, progress, compose.command_line("logs"))
             compose.remove_orphans()
         return Up(progress.changes, progress.seconds, built.id, probes)
+
+
+def _verify(cluster: Cluster, environment: AppEnvironment, progress: Progress, logs: str) -> Probes:
+    """Check the worker nodes and the scheduler. ``logs`` is the command that shows their logs."""
+    advice = f"clusterkit compose status; {logs}"
+    probes = checks.verify(cluster, progress, lambda _: advice)
+    checks.verify_scheduler(cluster, progress, advice)
+    _, warnings = rollout.node_status(cluster, environment)
+    progress.notify(*warnings)
+    return probes
 
 
 def _configure_servers(cluster: Cluster, secrets: Secrets, memory: dict[str, int]) -> None:

@@ -54,6 +54,8 @@ class NodeStatus:
     """Empty if the node cannot pause a queue."""
     failed_safeguards: dict[str, str] = field(default_factory=dict)
     """Safeguard, such as "the watchdog" -> why it did not start (``util.safeguards``)."""
+    start_errors: dict[str, str] = field(default_factory=dict)
+    """Receiver of a start-up signal -> the error that it raised (``worker.node.start_up``)."""
     incompatible: dict[str, str] = field(default_factory=dict)
     """Task name -> why the node deferred one of its messages for another release, in the last minute."""
 

@@ -170,6 +170,22 @@ def of_safeguards(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Findi
     ]
 
 
+def of_start_errors(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Finding]:
+    """Return a problem for each receiver of a start-up signal that has raised on one of ``nodes``."""
+    return [
+        Finding(
+            f"worker node {node.name} started although {receiver}, raised {error}",
+            "release a fix; if the cause is outside the app, "
+            + restart(cluster, f"worker-{node.name.partition('@')[0]}"),
+            in_app=True,
+            blocks=False,
+        )
+        for node in nodes
+        if not node.retiring
+        for receiver, error in node.start_errors.items()
+    ]
+
+
 def of_incompatible(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Finding]:
     """Return a remark for each task whose messages one of ``nodes`` defers, because it cannot run them."""
     incompatible = {task: (node.name, why) for node in nodes for task, why in node.incompatible.items()}

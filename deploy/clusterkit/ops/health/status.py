@@ -124,6 +124,7 @@ def judge(facts: Facts) -> Status:
         *(_of_node(facts, node) for node in statuses if node.problem),
         *hang_problems.check(cluster, facts.recent_hangs),
         *problems.of_safeguards(cluster, statuses),
+        *problems.of_start_errors(cluster, statuses),
         *problems.of_incompatible(cluster, statuses),
         *problems.of_pauses(cluster, statuses, paused),
         *problems.of_services(cluster, hosts.services),
@@ -256,5 +257,6 @@ def _node_status(name: str, stats: Stats, queues: list[ActiveQueue], running: in
         sizing=stats.get("clusterkit_sizing", {}),
         pauses=stats.get("clusterkit_pauses", {}),
         failed_safeguards=stats.get("clusterkit_failed_safeguards", {}),
+        start_errors={name: error for name, (error, _) in stats.get("clusterkit_start_errors", {}).items()},
         incompatible=stats.get("clusterkit_incompatible", {}),
     )

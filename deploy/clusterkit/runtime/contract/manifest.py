@@ -30,12 +30,13 @@ class RedisOrder(TypedDict, total=False):
 
 
 class Signatures(TypedDict):
-    """The calls that an app's tasks accept, and those that its schedule sends."""
+    """What must fit the release before and after: above all, the calls that the tasks accept."""
 
     parameters: dict[str, str]  # task name -> as in Python, without annotations or defaults: "(a, *, b=...)"
     wrapped: list[str]  # the tasks whose decorator or class can change the arguments of a call
     schedule: dict[str, Call]  # by beat entry
     runtime: NotRequired[str]  # the version of clusterkit in the release; only one that is too old lacks it
+    node_hooks: NotRequired[list[str]]  # the app's receivers and bootsteps that run as a node starts or stops
 
 
 class Source(TypedDict, total=False):

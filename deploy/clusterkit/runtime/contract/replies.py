@@ -180,6 +180,7 @@ class Stats(TypedDict, total=False):
     clusterkit_pauses: PauseState
     clusterkit_replaced: dict[str, int]  # pool processes, by reason: `tasks`, `memory` or `died`
     clusterkit_sizing: Sizing
+    clusterkit_start_errors: dict[str, tuple[str, str]]  # by receiver: its error, and its traceback
     clusterkit_stuck: Leaks
 
 

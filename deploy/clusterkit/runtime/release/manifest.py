@@ -44,7 +44,7 @@ from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.release import import_error
 from clusterkit.runtime.release.checks import signatures
-from clusterkit.runtime.release.checks.collect import access, choices, facts, settings, source
+from clusterkit.runtime.release.checks.collect import access, choices, facts, processes, settings, source
 from clusterkit.runtime.release.checks.collect.schedule import check as check_schedule
 from clusterkit.runtime.release.checks.collect.schedule import describe as describe_schedulers
 from clusterkit.runtime.release.user_app import load
@@ -151,6 +151,7 @@ def manifest(app: Celery, *, with_schedule: bool = True) -> Manifest:
         "choices": choices.of(app, entries),
         "memory": resident(os.getpid()),
     }
+    described["signatures"]["node_hooks"] = processes.node_hooks(app)
     return known | described
 
 

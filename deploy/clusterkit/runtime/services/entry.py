@@ -10,7 +10,9 @@ import os
 from clusterkit.runtime.core.config.profiles import GPUS_VARIABLE
 from clusterkit.runtime.release import user_app
 from clusterkit.runtime.release.launch import EXTERNAL
+from clusterkit.runtime.worker.node import start_up
 
+start_up.watch()
 if os.environ.get(GPUS_VARIABLE):
     from clusterkit.runtime.worker.node import gpus
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from celery import Celery, Task, _state, bootsteps, signals
+from celery.fixups.django import DjangoFixup
 from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu import Exchange, Queue
@@ -376,6 +377,33 @@ def test_an_async_pydantic_task_that_was_built_too_early_is_refused(app: Celery)
 def test_an_async_call_method_is_refused(app: Celery) -> None:
     app.register_task(type("Own", (Task,), {"name": "call", "run": work, "__call__": fetch}))
     assert refused("body-never-runs", app) == ["call: async def __call__"]
+
+
+def test_names_the_receivers_and_bootsteps_that_make_a_node_stop_first(app: Celery) -> None:
+    def serve(**_: Any) -> None:
+        pass
+
+    def trace(**_: Any) -> None:
+        pass
+
+    serve.__module__, serve.__qualname__, trace.__module__ = "shop", "serve", "opentelemetry.celery"
+    fixup = DjangoFixup(app)
+    signals.worker_init.connect(fixup.on_worker_init)  # as its `install` does
+    signals.worker_shutdown.connect(trace)
+    signals.worker_process_init.connect(serve)
+    assert refused("node-hooks", protect(app)) == []
+
+    signals.worker_ready.connect(serve)
+    signals.worker_shutting_down.connect(functools.partial(serve, port=1), weak=False)
+    app.steps["consumer"].add("exporter.celery:Step")
+    assert refused("node-hooks", app) == [
+        "exporter.celery.Step, a bootstep",
+        "shop.serve, a receiver of worker_ready",
+        "shop.serve, a receiver of worker_shutting_down",
+    ]
+    nodes = tuple(node.model_copy(update={"stop_first": False}) for node in CLUSTER.worker_nodes)
+    for settings in ({"worker_nodes": nodes}, {"service_backend": "compose"}):
+        assert subjects("node-hooks", CLUSTER.model_copy(update=settings), manifest(app)) == []
 
 
 def test_async_handlers_and_signal_receivers_are_refused(

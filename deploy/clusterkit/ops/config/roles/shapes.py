@@ -74,7 +74,6 @@ class Service(TypedDict, total=False):
     memory_max: str
     unit_settings: list[str]
     handover: bool
-    stop_first: bool
 
 
 class ServiceSet(TypedDict):

@@ -127,7 +127,6 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
         "start_seconds": 3,
         "priority": 300,
         "handover": True,
-        "stop_first": node.stop_first,
         "devices": node.needed_devices,
         "writable": cluster.writable_by(node),
         "cpu_affinity": node.cpu_affinity or "",

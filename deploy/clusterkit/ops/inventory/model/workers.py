@@ -211,9 +211,10 @@ class WorkerNode(Model):
     """[Your own settings](../howto/server-settings.md) for the section `[Service]` of the node's unit, such
     as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
 
-    stop_first: bool = False
-    """Stop the old node before its replacement starts, for a model that fits in memory only once. The node
-    consumes nothing on that host meanwhile, and the canary check cannot compare it with the old release."""
+    stop_first: bool | None = None
+    """[Stop the old node](../howto/release.md#stop-the-old-node-first) before its replacement starts. The
+    node consumes nothing on that host meanwhile, and the canary check cannot compare it with the old release.
+    By default, this happens if the app has a bootstep, or receives a node's start or stop signals."""
 
     environment: Environment = Field(default={})
     """Environment variables for this node only. They override the top-level `environment`."""

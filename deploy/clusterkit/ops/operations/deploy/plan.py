@@ -22,7 +22,7 @@ from clusterkit.ops.operations.deploy import (
 )
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.operations.deploy.plan_changes import Change
-from clusterkit.ops.operations.release import compatibility
+from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.clone import Clone
@@ -127,11 +127,20 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
         *(Change(action, "variable", name) for name, action in edited.items()),
         *(Change("resize", "result store", "valkey", cluster.group("results")) for _ in resized),
         *plan_changes.definitions(cluster, on_broker),
+        *(Change("add", "queue", name) for name in cluster.queues if not (record.current or compared)),
         *plan_changes.of_hosts(cluster, hosts, outcome, operators.wanted(cluster, hosts)),
     ]
-    if not record.current and not compared:
-        changes += [Change("add", "queue", name) for name in cluster.queues]
-    return Plan(cluster.name, built.id, plan_changes.merged(changes), [*notes, *resized])
+    stopping = _stopping_first(cluster, record, manifest, changes)
+    return Plan(cluster.name, built.id, plan_changes.merged(changes), [*notes, *resized, *stopping])
+
+
+def _stopping_first(
+    cluster: Cluster, record: Record, manifest: Manifest | None, changes: list[Change]
+) -> list[str]:
+    replacing = stop_first.decided(cluster, record, manifest.get("signatures") if manifest else None)
+    new = {change.name for change in changes if change.kind == "worker node" and change.action != "start"}
+    names = [name for name in stop_first.names(replacing) if name in new]
+    return [stop_first.note(names)] if names and record.current else []
 
 
 def _compare_tasks(

@@ -7,7 +7,7 @@ import re
 import shlex
 import time
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.config.roles import scheduler, worker
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Service
     from clusterkit.ops.inventory.model import Producer
+    from clusterkit.runtime.contract.replies import Stats
 
 SERVERS: Final = "Throwaway servers"
 START: Final = "Start"
@@ -149,8 +150,7 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
     """Run ``service`` until it has answered a probe or called `trial.finish`. Return the failure, or ""."""
     cluster, variables = app.cluster, service["environment"]
     done = cluster.home / f"{service['name']}.done"
-    raised = done.with_suffix(".raised")
-    variables |= {trial.DONE_VARIABLE: str(done), trial.RAISED_VARIABLE: str(raised), "PYTHONUNBUFFERED": "1"}
+    variables |= {trial.DONE_VARIABLE: str(done), "PYTHONUNBUFFERED": "1"}
     queue = variables.get(trial.QUEUE_VARIABLE)
     probe = operator.send_task(PROBE, queue=queue, ignore_result=False) if queue else None
     timeout = cluster.canary.start_timeout
@@ -164,17 +164,28 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
                     return ""
                 problem = f"exited with status {status}"
             elif probe and probe.ready():
-                if raised.exists():
-                    output = redacted(raised.read_text(encoding="utf-8"), _secrets(app))
-                    return f"a signal receiver failed\n{_end(output)}"
-                if probe.successful():
+                errors = _start_errors(operator, service, timeout)
+                if errors:
+                    return f"a signal receiver failed\n{_end(redacted(errors[0], _secrets(app)))}"
+                if errors is not None and probe.successful():
                     return ""
-                problem = "failed its probe"
+                problem = "does not answer control commands" if errors is None else "failed its probe"
             elif time.monotonic() > deadline:
                 problem = f"not ready after {timeout:g} s (`canary.start_timeout`)"
     if probe:
         probe.forget()  # or it would unsubscribe after the store has stopped
     return f"{problem}\n{_end(redacted(process.output(), _secrets(app)))}".rstrip()
+
+
+def _start_errors(operator: Celery, service: Service, timeout: float) -> list[str] | None:
+    """Return the tracebacks of the node's start-up receivers, or None if the node does not answer."""
+    node = f"{service['name'].removeprefix('worker-')}@{HOST}"
+    replies = cast(
+        "dict[str, Stats]", operator.control.inspect([node], timeout=timeout, limit=1).stats() or {}
+    )
+    if node not in replies:
+        return None
+    return [traceback for _, traceback in replies[node].get("clusterkit_start_errors", {}).values()]
 
 
 def _secrets(app: App) -> list[str]:

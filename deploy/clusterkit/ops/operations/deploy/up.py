@@ -359,18 +359,19 @@ class Deployment:
             _remove_due_bypasses(self.cluster)
             applied = baseline.digests(ready.variables, ready.keys.secrets)
             baseline.capture(self.cluster, self._known, applied, ready.hosts, step.outcome)
+        nodes, warnings = rollout.node_status(self.cluster, ready.environment)
         return Deployed(
             self.progress.changes,
             self.progress.seconds,
             ready.built.id,
-            rollout.node_status(self.cluster),
+            nodes,
             probes,
             step.outcome.changed_hosts(),
             tuple(step.outcome.ran),
             self._servers,
             step.verdict,
             step.missing_evidence,
-            step.failures,
+            step.failures + warnings,
             step.unseen_tasks,
         )
 

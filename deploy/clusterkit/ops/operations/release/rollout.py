@@ -1,7 +1,7 @@
 """Roll a release out without downtime: a canary first, then in batches. Used by up, release and rollback.
 
 Every host installs and imports the release before any host switches to it. New worker nodes start next to the
-old nodes (unless they have `stop_first`), so capacity never drops, and `canary` compares the two before the
+old nodes (but see `stop_first`), so capacity never drops, and `canary` compares the two before the
 old nodes stop. Clients may send a newly added task only after all workers have that task. Clients stop
 sending a removed task before any worker loses that task.
 """
@@ -9,6 +9,7 @@ sending a removed task before any worker loses that task.
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -25,7 +26,7 @@ from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.operations.deploy import extra_vars, membership, prepare
-from clusterkit.ops.operations.release import compatibility
+from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.operations.release.compatibility import Interface
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.deploy.prepare import Prepared
     from clusterkit.ops.remote.playbook import Outcome, PlaybookError, Plays
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.ops.state.records.releases import Record, ReleaseEntry
     from clusterkit.runtime.contract.manifest import Manifest, Signatures
     from clusterkit.runtime.release.checks.report import Report
@@ -94,7 +96,8 @@ class RolloutResult:
     """The result of a rollout: the new and previous release ids, the batches of hosts and the duration.
 
     ``verdict`` is that of the canary check, and ``missing_evidence`` says why a new release has not passed.
-    ``failures`` are warnings about the tasks that failed meanwhile, on either release.
+    ``failures`` are warnings about the tasks that failed meanwhile, on either release, and about the
+    receivers of start-up signals that have raised.
     ``unseen_tasks`` are those that the canary check, if it ran, did not see succeed on the new release.
     """
 
@@ -288,8 +291,9 @@ def _roll(  # noqa: PLR0913 - options by name
             _health_check(cluster, progress)
         if cluster.external:
             progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
-        nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
-        judged = rollout.verdict, rollout.missing_evidence, rollout.failures, rollout.unseen_tasks
+        # Only for the report, so it must not fail the hooks.
+        nodes, warnings = node_status(cluster, ready.environment)
+        judged = rollout.verdict, rollout.missing_evidence, rollout.failures + warnings, rollout.unseen_tasks
         return RolloutResult(
             ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
@@ -379,6 +383,16 @@ class Rollout:
         current = self.record.current
         return self._report.marks() if self._report else current.findings if current else None
 
+    @functools.cached_property
+    def _replacing(self) -> Cluster:
+        """The cluster with each node's `stop_first`. `check` reads it before the history changes."""
+        return stop_first.decided(self.cluster, self.record, self.signatures)
+
+    @property
+    def _all_stop_first(self) -> bool:
+        nodes = [node for node in self._replacing.worker_nodes if not node.external]
+        return bool(nodes) and all(node.stop_first for node in nodes)
+
     @property
     def is_cold(self) -> bool:
         """Whether no service of the cluster was running when the deployment started."""
@@ -401,7 +415,9 @@ class Rollout:
             return "`canary.compare` is off"
         if self.cluster.stock:
             return "workers with `celery_settings: stock` cannot be compared"
-        return "no old worker node was running" if self.is_cold else ""
+        if self.is_cold:
+            return "no old worker node was running"
+        return "each old worker node stops first (`stop_first`)" if self._all_stop_first else ""
 
     def run(self, name: str, plays: Plays, **variables: Any) -> None:
         """Run the playbook ``name`` for the roles and hosts in ``plays``, unless there are none."""
@@ -470,6 +486,14 @@ class Rollout:
                 f" fixed, because {self._why_not_compared}",
                 next_step=_OVERRIDE,
             )
+        canary = self.cluster.canary
+        needs_evidence = canary.compare and canary.require_evidence and self._is_new_code(self.ready.built.id)
+        if self._all_stop_first and needs_evidence:
+            raise ReleaseError(
+                f"nothing was changed: `canary.require_evidence` is set, but {self._why_not_compared}",
+                next_step="unset that key, or set `stop_first: false` on the nodes that can run twice on a"
+                " host: docs/howto/release.md#stop-the-old-node-first",
+            )
         self._may_break_calls = allow_missing
         is_back = self.is_back
         if self.manifest:
@@ -499,7 +523,7 @@ class Rollout:
     def check_room(self, order: Sequence[Sequence[str]]) -> None:
         """Raise `PreflightError` if the broker has too few free connections for a batch of ``order``."""
         cores = ({host: self.ready.hosts[host].cores for host in batch} for batch in order)
-        checks.require_room(self.cluster, cores)
+        checks.require_room(self._replacing, cores)
 
     @contextlib.contextmanager
     def accounting(self) -> Iterator[None]:
@@ -553,6 +577,8 @@ class Rollout:
         self._withdraw_tasks(known)
         plays = {role: self.plays.get(role, []) for role in (*APP_ROLES, "footprint")}
         watch = self._watch(entry)
+        if order and record.current and not self.is_cold and (names := stop_first.names(self._replacing)):
+            self.progress.notify(stop_first.note(names))
         node_checks = Checks(cluster.canary.start_timeout, watch)
         try:
             self._switch(plays, order, node_checks)
@@ -616,6 +642,7 @@ class Rollout:
         plays = plays | {"worker": [host for batch in order for host in batch]}
         with handover(self.cluster, node_checks) as command:
             sizes = [len(batch) for batch in order] or [1]
+            more["cluster_stop_first"] = [f"worker-{name}" for name in stop_first.names(self._replacing)]
             self.run("rollout", plays, **more, cluster_rollout_sizes=sizes, cluster_handover=command)
 
     def _watch(self, entry: ReleaseEntry | None) -> Watch | None:
@@ -630,7 +657,7 @@ class Rollout:
         compared = Releases(
             entry.id, current.id, tasks, self._may_break_calls, self._stops, self._allow_stopped
         )
-        nodes = [node for host in self.plays.get("worker", ()) for node in cluster.nodes_on(host)]
+        nodes = [node for host in self.plays.get("worker", ()) for node in self._replacing.nodes_on(host)]
         return Watch(cluster.canary, compared, self.progress.doing, nodes)
 
     def _stop(
@@ -836,11 +863,18 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     checks.verify_scheduler(cluster, progress, advice)
 
 
-def node_status(cluster: Cluster) -> tuple[NodeStatus, ...]:
-    """Return the status of the worker nodes that answer."""
-    from clusterkit.ops.health import status  # noqa: PLC0415 - see `checks`
+def node_status(cluster: Cluster, app: AppEnvironment) -> tuple[tuple[NodeStatus, ...], tuple[str, ...]]:
+    """Return the worker nodes, and warnings about their start-up errors, without the secrets of ``app``."""
+    from clusterkit.ops.health import problems, status  # noqa: PLC0415 - see `checks`
 
-    return status.nodes(cluster, session.operator_app(cluster))
+    secrets = playbook.app_secrets(cluster, {"cluster_app_environments": app.to_ansible()})
+    nodes = tuple(
+        replace(
+            node, start_errors={name: redacted(text, secrets) for name, text in node.start_errors.items()}
+        )
+        for node in status.nodes(cluster, session.operator_app(cluster))
+    )
+    return nodes, tuple(map(str, problems.of_start_errors(cluster, nodes)))
 
 
 def _check_consumer_timeout(deployed: Cluster, wanted: Cluster) -> None:

@@ -8,8 +8,6 @@ from typing import Final, NoReturn
 QUEUE_VARIABLE: Final = "CLUSTERKIT_TRIAL_QUEUE"
 #: The file that `finish` writes. An exit status is no evidence, because the app may exit too.
 DONE_VARIABLE: Final = "CLUSTERKIT_TRIAL_DONE"
-#: The file in which a worker node saves the traceback of a receiver that has failed during its start.
-RAISED_VARIABLE: Final = "CLUSTERKIT_TRIAL_RAISED"
 #: Set if a deployment would run hooks first, which may create the scheduler's tables.
 HOOKS_VARIABLE: Final = "CLUSTERKIT_TRIAL_HOOKS"
 #: The release's packages that the app does not require, separated by spaces. A producer would lack them.

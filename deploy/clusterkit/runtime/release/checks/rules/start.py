@@ -1,4 +1,4 @@
-"""The rule about the roles that `clusterkit check` has started."""
+"""Rules about the start of an app's processes."""
 
 from __future__ import annotations
 
@@ -49,3 +49,23 @@ def start_failure(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
         else:
             fixes.append(_FIXES.get(pattern, _OTHERWISE))
     yield Fix("; ".join(dict.fromkeys(fixes)))
+
+
+@rule(
+    "warning",
+    "this code runs as a node starts or stops, so a release stops the old node first, and the canary check"
+    " cannot compare the releases",
+    fix="set `stop_first: false` on each node that can run this code twice on a host, and `true` elsewhere",
+    plural="receivers and bootsteps",
+)
+def node_hooks(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Such code may bind a port or clear a folder, so a new node must not start beside the old one.
+
+    [Each host then waits for its running tasks](../howto/release.md#stop-the-old-node-first). A node that
+    does not start is still rolled back, but a release whose tasks fail is not stopped.
+    """
+    # Compose always stops a container first, and an external node's own tool replaces that node.
+    if cluster.service_backend in {"systemd", "supervisor"} and any(
+        node.stop_first is None and not node.external for node in cluster.worker_nodes
+    ):
+        yield from manifest.get("signatures", {}).get("node_hooks", ())

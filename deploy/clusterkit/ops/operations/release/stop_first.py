@@ -1,0 +1,39 @@
+"""Decide which worker nodes stop before their replacements start (docs/decisions/0057-stop-first.md)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.records.releases import Record
+    from clusterkit.runtime.contract.manifest import Signatures
+
+
+def decided(cluster: Cluster, record: Record, new: Signatures | None) -> Cluster:
+    """Return ``cluster`` with `stop_first` set on every node, for a deployment of the release ``new``.
+
+    The running releases in ``record`` count too, because an old node runs its code as it stops.
+    """
+    releases = (new, *(entry.signatures for entry in (record.current, record.unfinished) if entry))
+    has_hooks = any(release and release.get("node_hooks") for release in releases)
+    nodes = tuple(
+        node.model_copy(update={"stop_first": has_hooks}) if node.stop_first is None else node
+        for node in cluster.worker_nodes
+    )
+    return cluster.model_copy(update={"worker_nodes": nodes})
+
+
+def names(cluster: Cluster) -> list[str]:
+    """Return the nodes on hosts that stop first. ``cluster`` is a result of `decided`."""
+    return [node.name for node in cluster.worker_nodes if node.stop_first and not node.external]
+
+
+def note(nodes: Iterable[str]) -> str:
+    """Return what it costs that the ``nodes`` stop first."""
+    return (
+        f"the old node stops first for {', '.join(nodes)}: each host waits for its running tasks and takes no"
+        " new ones, and the canary check cannot compare these nodes (`stop_first`)"
+    )
