@@ -1,6 +1,7 @@
 """An app with periodic tasks, whose clock is ahead by the seconds in the file `clock`.
 
-$ENTRIES names the entries to add to the usual ones. With $DATABASE, the app uses django-celery-beat.
+$ENTRIES names the entries to add to the usual ones. With $DATABASE, the app uses django-celery-beat. With
+$SENTRY_DSN, Sentry monitors the entries.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ def follow_clock(offset: float) -> None:
 
 
 threading.Thread(target=follow_clock, args=(set_clock(0),), daemon=True).start()
+if os.environ.get("SENTRY_DSN"):
+    crons = importlib.import_module("sentry_sdk.integrations.celery").CeleryIntegration(
+        monitor_beat_tasks=True
+    )
+    importlib.import_module("sentry_sdk").init(integrations=[crons])
 app = Celery("scheduleapp")
 app.conf.update(beat_max_loop_interval=0.3, task_ignore_result=True)
 NINE = datetime(2040, 6, 1, 9, tzinfo=UTC)

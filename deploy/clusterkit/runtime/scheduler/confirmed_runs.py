@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from amqp.exceptions import MessageNacked
 from celery.beat import Scheduler
@@ -18,6 +18,9 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.scheduler import beat
 from clusterkit.runtime.core.config import stops
 from clusterkit.runtime.errors import RefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 _log = get_logger("celery.beat")
 
@@ -34,7 +37,8 @@ class ConfirmedRuns(Scheduler):
     """A scheduler mixin that keeps an entry due until its task is sent.
 
     Celery's tick calls `is_due`, `reserve` and `apply_entry`. Only the first can set the time of the next
-    attempt, so it does the work of all three.
+    attempt, so it does the work of all three. Sentry and Datadog wrap the methods that the libraries send
+    through, so a task still passes through Celery's `apply_entry`, or else RedBeat's `maybe_due`.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -45,29 +49,23 @@ class ConfirmedRuns(Scheduler):
 
     def is_due(self, entry: Any) -> Any:
         """Send and record ``entry`` if it is due. Return whether it was, and the seconds to wait."""
-        if (wait := self.__retry_at.get(entry.name, 0) - time.monotonic()) > 0:
+        if wait := self.__until_retry(entry):
             return False, wait
         is_due, seconds = entry.is_due()
         if not is_due:
             return False, seconds
-        self.__reserved = {entry.name: entry}
-        _sending.set()
-        try:
-            if not self.__send(entry):
-                self.__retry_at[entry.name] = time.monotonic() + RETRY_INTERVAL
-                return True, RETRY_INTERVAL  # before Celery 5.7, False would block the entries behind it
-            self.__retry_at.pop(entry.name, None)
-            self.__reserved[entry.name] = super().reserve(entry)
-            self.sync()  # or a standby that takes over would repeat the run
-            return True, seconds
-        finally:
-            _sending.clear()
-            if stops.is_stopping() and signal.alarm(0):  # see `exit_after_run`
-                sys.exit()
+        with self.__recording(entry):
+            super().apply_entry(entry)
+        # True even for an unsent entry: before Celery 5.7, False would block the entries behind it.
+        return True, self.__until_retry(entry) or seconds
 
     def maybe_due(self, entry: Any, **_: Any) -> Any:
         """Send ``entry`` if it is due, for RedBeat's tick. Return the seconds to its next check."""
-        return self.is_due(entry)[1]
+        if wait := self.__until_retry(entry):
+            return wait
+        with self.__recording(entry):
+            seconds = super().maybe_due(entry, advance=False)  # type: ignore[misc, unused-ignore]
+        return self.__until_retry(entry) or seconds
 
     def reserve(self, entry: Any) -> Any:
         """Return ``entry`` with its run recorded, or as `is_due` has left it."""
@@ -89,19 +87,44 @@ class ConfirmedRuns(Scheduler):
             producer.send = functools.partial(self.__publish, producer.send)
         return producer
 
-    def __send(self, entry: Any) -> bool:
-        _log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
-        self.__is_confirmed = False
+    def __until_retry(self, entry: Any) -> float:
+        return max(self.__retry_at.get(entry.name, 0) - time.monotonic(), 0)
+
+    @contextlib.contextmanager
+    def __recording(self, entry: Any) -> Iterator[None]:
+        """Record a run of ``entry`` if the block sends its task. A stop waits for both."""
+        self.__is_sent, apply_async = False, self.apply_async
+        # Not an override, because `schedule_reporter` wraps the instance's method and must see its errors.
+        self.__dict__["apply_async"] = functools.partial(self.__send, apply_async)
+        _sending.set()
         try:
-            self.apply_async(entry, producer=self.producer, advance=False)
+            yield
+            if self.__is_sent:
+                self.__retry_at.pop(entry.name, None)
+                self.__reserved[entry.name] = super().reserve(entry)
+                self.sync()  # or a standby that takes over would repeat the run
+        finally:
+            self.__dict__["apply_async"] = apply_async
+            _sending.clear()
+            if stops.is_stopping() and signal.alarm(0):  # see `exit_after_run`
+                sys.exit()
+
+    def __send(self, apply_async: Any, entry: Any, **options: Any) -> Any:
+        """Send the task of ``entry``, and note the outcome, which the library's caller would only log."""
+        self.__reserved = {entry.name: entry}
+        try:
+            result = apply_async(entry, **options | {"producer": self.producer})
         except Exception as error:  # noqa: BLE001 - one broken entry must not stop the others
-            outcome = "was sent" if self.__is_confirmed else "stays due"  # a task class may raise afterwards
+            outcome = "was sent" if self.__is_sent else "stays due"  # a task class may raise afterwards
             # A lock that expired in an outage, or a full queue, is no error in the entry's code.
             is_outage = isinstance(error.__context__, RedisError | RefusedError)
             with_traceback = not is_outage and entry.name not in self.__retry_at
             _log.error("beat: %r %s: %s", entry.name, outcome, error, exc_info=with_traceback)
-            return self.__is_confirmed
-        return True
+            if not self.__is_sent:
+                self.__retry_at[entry.name] = time.monotonic() + RETRY_INTERVAL
+            return None
+        self.__is_sent = True
+        return result
 
     def __publish(self, send: Any, *args: Any) -> Any:
         """Publish on an open connection, and keep the lock until the broker replies, as after an alarm.
@@ -119,7 +142,7 @@ class ConfirmedRuns(Scheduler):
             raise RefusedError("the broker refused the task: its queue is full or unavailable") from error
         finally:
             done.set()
-        self.__is_confirmed = True
+        self.__is_sent = True
         return result
 
 

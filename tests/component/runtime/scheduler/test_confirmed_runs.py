@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +47,8 @@ def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "python-crontab",
         "cron-descriptor",
         "time-machine",
+        "sentry-sdk",
+        "urllib3",
     ]
     install = ["pip", "install", "--quiet", "--no-deps", "--target", str(folder), *packages]
     subprocess.run([sys.executable, "-m", *install], check=True)
@@ -231,3 +236,46 @@ def test_django_celery_beat_makes_up_a_crontab_that_is_hours_overdue(beats: Sche
     assert beats.take(2) == ["after", "celery.backend_cleanup"]
     beats.set_clock(9, day=2)
     assert beats.take(1) == ["crontab"]
+
+
+@contextlib.contextmanager
+def sentry() -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    """Receive the envelopes of Sentry's SDK. Yield the DSN, and the list of check-ins."""
+    check_ins: list[dict[str, Any]] = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            envelope = gzip.decompress(self.rfile.read(int(self.headers["Content-Length"])))
+            check_ins.extend(json.loads(line) for line in envelope.splitlines() if b'"check_in_id"' in line)
+            self.send_response(200)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://key@127.0.0.1:{server.server_port}/1", check_ins
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *BOTH,
+        "celery.beat:PersistentScheduler",
+        *(pytest.param(kind, marks=pytest.mark.long) for kind in (OWN_REDBEAT, OWN_DJANGO)),
+    ],
+)
+def test_sentry_gets_one_check_in_for_each_run(beats: Schedulers) -> None:
+    with sentry() as (dsn, check_ins):
+        beats.variables |= {"SENTRY_DSN": dsn, "ENTRIES": "after"}
+        process = beats.start()
+        eventually(beats.report, what="the first tick", needs=[process])
+        sent = []
+        for hour, name in ((8, "before"), (11, "after")):
+            beats.set_clock(hour)
+            (message,) = beats.broker.cluster.take("default", 1)
+            # The worker's SDK completes the check-in that this header names.
+            sent.append((name, "in_progress", message.headers["sentry-monitor-check-in-id"]))
+        eventually(lambda: len(check_ins) >= len(sent), what="the check-ins", needs=[process])
+    assert [(each["monitor_slug"], each["status"], each["check_in_id"]) for each in check_ins] == sent
