@@ -107,6 +107,7 @@ class Manifest(_Async, total=False):
     keyed: list[str]  # the tasks that have one of clusterkit's options
     defects: dict[DefectKind, Defect]
     source: Source
+    random_generators: list[str]  # the app's global variables that hold one
     untested_libraries: list[str]
     degraded: Degradation
     choices: Choices

@@ -294,7 +294,9 @@ def _inspect_app(name: str, *, with_schedule: bool) -> Manifest:
     described = manifest(app, with_schedule=with_schedule)
     if (queue := apps.own(app).task_default_queue) != DEFAULTS["task_default_queue"]:
         described["named"]["task_default_queue"] = queue
-    described["source"] = source.of([name.partition(":")[0], *_modules(app)])
+    modules = [name.partition(":")[0], *_modules(app)]
+    described["source"] = source.of(modules)
+    described["random_generators"] = processes.random_generators(modules)
     queues_of = (
         described["tasks"].values(),
         described["schedule"].values(),

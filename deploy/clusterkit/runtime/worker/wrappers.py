@@ -169,6 +169,7 @@ def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
             redelivery.clear_flag_if_unstarted(task.app, request)
             if duplicates.skip(task, uuid, request):
                 return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
+            redelivery.warn_of_rerun(task.name, uuid, request)
         outcome = run(uuid, args, kwargs, request)
         if not outcome.info:
             duplicates.recent_successes.append((uuid, request.get(SENT)))

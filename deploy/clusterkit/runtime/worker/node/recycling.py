@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
-from celery import bootsteps
+from celery import bootsteps, signals
 
 from clusterkit.runtime.compat.worker import prefork
 
@@ -20,6 +21,7 @@ class RecyclingStep(bootsteps.StartStopStep):
         super().__init__(consumer, **kwargs)
         if consumer.pool.uses_semaphore:
             consumer.pool.Pool = prefork.Pool
+            signals.worker_before_create_process.connect(_reseed_numpy)
 
     def info(self, consumer: PoolOwner) -> Stats:
         """Return the counts of replaced processes and ``max-tasks-per-child``, for ``inspect stats``."""
@@ -31,3 +33,13 @@ class RecyclingStep(bootsteps.StartStopStep):
             "clusterkit_replaced": dict(pool.replaced),
             "pool": {**consumer.pool.info, "max-tasks-per-child": limit},
         }
+
+
+def _reseed_numpy(**_: Any) -> None:
+    """Keep the next pool process from repeating the random numbers of the one that it replaces.
+
+    Python reseeds `random` in a forked process, but NumPy does not. This runs before the fork, so that a seed
+    from the app's receiver of `worker_process_init` applies.
+    """
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()

@@ -80,6 +80,16 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
         request["delivery_info"]["redelivered"] = False
 
 
+def warn_of_rerun(name: str, task_id: str, request: Mapping[str, Any]) -> None:
+    """Log that a task runs again, unless `clear_flag_if_unstarted` has found that it never started."""
+    if request["delivery_info"]["redelivered"]:
+        logger.warning(
+            "Task %s[%s] runs again: an earlier run may have been interrupted, and have left its locks set",
+            name,
+            task_id,
+        )
+
+
 def has_uncounted_delivery(message: Message) -> bool:
     """Return whether RabbitMQ redelivered ``message`` without counting that towards the delivery limit.
 

@@ -1,12 +1,16 @@
-"""Finds what an app does when a worker node starts or stops."""
+"""Finds what an app does when a worker node starts or stops, and what its pool processes inherit."""
 
 from __future__ import annotations
 
+import random
+import sys
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.worker.node import start_up
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from celery import Celery
 
 _STOP_SIGNALS: Final = (
@@ -37,3 +41,18 @@ def node_hooks(app: Celery) -> list[str]:
         *(f"{start_up.name_of(step)}, a bootstep" for step in steps),
     }
     return sorted(hook for hook in hooks if not hook.startswith(_SHARES_NOTHING))
+
+
+def random_generators(modules: Iterable[str]) -> list[str]:
+    """Return the global variables that hold a random number generator, in the packages of ``modules``."""
+    numpy = sys.modules.get("numpy.random")
+    kinds = (random.Random, *((numpy.Generator, numpy.RandomState) if numpy else ()))
+    packages = {name.partition(".")[0] for name in modules} - {"celery", "clusterkit"}
+    return sorted(
+        f"{name}.{variable}"
+        for name, module in sys.modules.copy().items()
+        if name.partition(".")[0] in packages
+        for variable, value in getattr(module, "__dict__", {}).items()
+        # Not `isinstance`, which would evaluate a lazy object such as Django's settings.
+        if issubclass(type(value), kinds) and not issubclass(type(value), random.SystemRandom)
+    )

@@ -69,3 +69,19 @@ def node_hooks(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
         node.stop_first is None and not node.external for node in cluster.worker_nodes
     ):
         yield from manifest.get("signatures", {}).get("node_hooks", ())
+
+
+@rule(
+    "warning",
+    "each new pool process repeats the numbers of these random number generators",
+    fix="create the generator in the task, or in a receiver of `worker_process_init`",
+    plural="variables",
+)
+def inherited_random_state(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A prefork process inherits a generator's state from the import of the app.
+
+    That is so on stock Celery too, but a cluster also replaces its processes (`max_tasks_per_child`). The
+    functions of the modules `random` and `numpy.random` are safe, because each process gets a new seed.
+    """
+    if any(node.pool == "prefork" for node in cluster.worker_nodes):
+        yield from manifest.get("random_generators", ())
