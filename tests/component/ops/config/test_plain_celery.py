@@ -134,6 +134,30 @@ def test_a_call_does_not_inherit_the_options_of_an_earlier_one(tmp_path: Path) -
     assert stockcelery.run(TWO_CALLS, tmp_path) == ["cpu", "None", "None"]
 
 
+FORK = """
+import os
+from celery import Celery
+
+app = Celery()
+
+def connection():
+    with app.producer_or_acquire() as producer:
+        return producer.connection
+
+parents = connection()
+if not os.fork():
+    print(connection() is parents, flush=True)
+    os._exit(0)
+os.wait()
+print(connection() is parents)
+"""
+
+
+def test_a_forked_web_process_does_not_publish_on_its_parents_connection(tmp_path: Path) -> None:
+    export(Producer(name="web"), cluster_file(), tmp_path)
+    assert stockcelery.run(FORK, tmp_path) == ["False", "True"]
+
+
 CUSTOM_OPTIONS = """
 from celery import Celery
 from kombu.transport.pyamqp import Channel

@@ -10,7 +10,9 @@ from __future__ import annotations
 import copy
 import functools
 import importlib
+import os
 import time
+import weakref
 from typing import Any
 
 from amqp import Channel
@@ -20,7 +22,7 @@ from celery.app.utils import Settings
 from celery.loaders.app import AppLoader
 from celery.utils.collections import lpmerge
 from celery.utils.serialization import get_pickled_exception
-from kombu import serialization
+from kombu import pools, serialization
 from kombu.transport import pyamqp
 from kombu.utils import json
 from kombu.utils.url import parse_url
@@ -65,6 +67,21 @@ _stock_declare = Channel.queue_declare
 _stock_prepare = pyamqp.Channel.prepare_message
 _stock_queues = amqp.AMQP.Queues
 _stock_sender = amqp.AMQP._create_task_sender
+_apps: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _forget_connections() -> None:
+    """Keep a forked process off its parent's connections, on which it would read the parent's confirms."""
+    for app in _apps:
+        app._pool = None  # not closed: the parent still uses them
+        if "amqp" in vars(app):
+            app.amqp._producer_pool = None
+    pools.connections.clear()
+    pools.producers.clear()
+
+
+# Celery 5.7 detects only the forks of multiprocessing, but servers such as gunicorn call os.fork().
+os.register_at_fork(after_in_child=_forget_connections)
 
 
 class Loader(AppLoader):
@@ -78,6 +95,7 @@ class Loader(AppLoader):
         self.deployed_routes = self._settings.pop("task_routes")
         self.queues = self._settings.pop("task_queues")
         self.has_redis_order = module.priority_order == "redis"
+        _apps.add(app)
         signals.before_task_publish.connect(_add_publish_time)
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key  # unused before Celery 5.5, where workers do the waiting
