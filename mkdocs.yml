@@ -151,4 +151,5 @@ nav:
       - performance.md
       - celery-extensions.md
       - celery-workarounds.md
+      - upstream-defects.md
       - decisions/README.md

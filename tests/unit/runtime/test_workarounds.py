@@ -81,6 +81,15 @@ def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]
     assert set(re.findall(r"`(findings/.+?)`", page)) - FINDINGS == set()
 
 
+def test_each_finding_is_fixed_or_listed_with_its_version_and_workaround() -> None:
+    fixes = patchtable.PAGE.read_text() + (ROOT / "docs" / "celery-extensions.md").read_text()
+    page = (ROOT / "docs" / "upstream-defects.md").read_text()
+    listed = re.findall(r"^\| [^|]*\d\.\d[^|]* \| [^|]+ \| [^|]+ \| `(findings/.+?)` \|$", page, re.MULTILINE)
+    assert set(listed) - FINDINGS == set()
+    unfixed = {script for script in FINDINGS if f"`{script}`" not in fixes}
+    assert unfixed - set(listed) == set(), "cite the script where it is fixed, or in docs/upstream-defects.md"
+
+
 def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:
     page = (ROOT / "docs" / "celery-extensions.md").read_text()
     tables = re.findall(r"^\| (?!Call \|).+\n\| ---.+\n((?:\|.+\n)+)", page, re.MULTILINE)
