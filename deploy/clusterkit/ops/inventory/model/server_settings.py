@@ -6,6 +6,7 @@ deployment writes them: see the Ansible module `server_trial`.
 
 from __future__ import annotations
 
+import math
 import re
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -78,6 +79,39 @@ _UNIT: Final = {
 
 Value = str | int | float | bool
 
+_TOO_FEW: Final = "workers and producers would be refused"
+#: Patterns of names -> the lowest and highest value that keep a safeguard, and what happens otherwise.
+_RANGES: Final[dict[str, tuple[str, str, str]]] = {
+    # 50MB is RabbitMQ's own default.
+    "disk_free_limit.absolute": ("50MB", "infinity", "a full disk would crash the broker"),
+    "disk_free_limit.relative": ("0.01", "infinity", "a full disk would crash the broker"),
+    "vm_memory_high_watermark.relative": ("0.01", "0.9", "it must block publishers before memory runs out"),
+    "channel_max consumer_max_per_channel": ("32", "infinity", _TOO_FEW),
+    "*connection_max channel_max_per_node default_limits.*.max_*": ("100", "infinity", _TOO_FEW),
+    "auto-aof-rewrite-percentage": ("1", "1000", "the store's log would grow until the disk is full"),
+    "maxclients": ("100", "infinity", _TOO_FEW),
+    "RestartSec RestartMaxDelaySec": ("0", "5min", "a crashed node would stay down"),
+}
+#: The units of RabbitMQ's sizes, in bytes, and of systemd's time spans, in seconds, by their first letters.
+_UNITS: Final = {
+    "kB": 1e3,
+    "KB": 1e3,
+    "Ki": 2**10,
+    "MB": 1e6,
+    "Mi": 2**20,
+    "G": 1e9,
+    "T": 1e12,
+    "u": 1e-6,
+    "ms": 1e-3,
+    "mo": 2.6e6,
+    "M": 2.6e6,
+    "m": 60,
+    "h": 3_600,
+    "d": 86_400,
+    "w": 6e5,
+    "y": 3e7,
+}
+
 
 def _name(shape: str, example: str, refused: Mapping[str, str]) -> AfterValidator:
     def check(name: str) -> str:
@@ -104,6 +138,33 @@ def _lines(value: Any) -> Any:
     return [_one_line(item) for item in value] if isinstance(value, list) else _one_line(value)
 
 
+def _quantity(text: str) -> float | None:
+    """Return a number such as `512MB` or `1min 30s` without its unit, or None for the server to judge."""
+    if text == "infinity":
+        return math.inf
+    amounts = [
+        float(number) * next((factor for start, factor in _UNITS.items() if unit.startswith(start)), 1)
+        for number, unit in re.findall(r"(\d+(?:\.\d+)?) *([A-Za-z]*)", text)
+    ]
+    return sum(amounts) if amounts else None
+
+
+def _keeps_safeguards(settings: dict[str, Any]) -> dict[str, Any]:
+    for line in lines(settings, "="):
+        name, _, value = line.partition("=")
+        amount = _quantity(value)
+        if amount is None or (name, amount) == ("channel_max", 0):  # RabbitMQ's word for no limit
+            continue
+        for patterns, (lowest, highest, reason) in _RANGES.items():
+            if not any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+                continue
+            if amount < (_quantity(lowest) or 0):
+                raise ValueError(f"{name} must be at least {lowest}, got {value}: {reason}")
+            if amount > (_quantity(highest) or 0):
+                raise ValueError(f"{name} must be at most {highest}, got {value}: {reason}")
+    return settings
+
+
 def _syncs_to_disk(settings: dict[str, Any]) -> dict[str, Any]:
     if settings.get("appendfsync", "always") not in ("always", "everysec"):
         raise ValueError("appendfsync must be always or everysec: results must survive a crash of the host")
@@ -117,6 +178,7 @@ RabbitmqSettings = Annotated[
         Annotated[Value, BeforeValidator(_one_line)],
     ],
     BeforeValidator(none_as_empty),
+    AfterValidator(_keeps_safeguards),
 ]
 RabbitmqPlugins = Annotated[
     tuple[Annotated[str, _name(r"[a-z][a-z0-9_]*", "rabbitmq_shovel", _PLUGINS)], ...], Field(strict=False)
@@ -125,10 +187,12 @@ ValkeySettings = Annotated[
     dict[Annotated[str, _name(r"[a-z][a-z0-9_.-]*", "io-threads", _VALKEY)], _Repeatable],
     BeforeValidator(none_as_empty),
     AfterValidator(_syncs_to_disk),
+    AfterValidator(_keeps_safeguards),
 ]
 UnitSettings = Annotated[
     dict[Annotated[str, _name(r"[A-Z][A-Za-z0-9]*", "LimitNOFILE", _UNIT)], _Repeatable],
     BeforeValidator(none_as_empty),
+    AfterValidator(_keeps_safeguards),
 ]
 
 

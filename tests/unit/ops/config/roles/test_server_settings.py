@@ -104,3 +104,37 @@ def test_refuses_a_unit_setting_by_name(inventory: Inventory, name: str) -> None
     inventory.nodes(f"name: a, unit_settings: {{{name}: 1}}")
     (problem,) = inventory.problems
     assert f"{name} is not allowed" in problem
+
+
+@pytest.mark.parametrize(
+    ("key", "name", "refused", "allowed"),
+    [
+        ("rabbitmq_settings", "disk_free_limit.absolute", "0", "50MB"),
+        ("rabbitmq_settings", "disk_free_limit.absolute", "900kB", "1GiB"),
+        ("rabbitmq_settings", "disk_free_limit.relative", "0.0", "0.5"),
+        ("rabbitmq_settings", "vm_memory_high_watermark.relative", "1.5", "0.7"),
+        ("rabbitmq_settings", "channel_max", "1", "0"),
+        ("rabbitmq_settings", "ranch_connection_max", "5", "infinity"),
+        ("valkey_settings", "auto-aof-rewrite-percentage", "0", "200"),
+        ("valkey_settings", "maxclients", "10", "20000"),
+        ("unit_settings", "RestartSec", "1d", "500ms"),
+        ("unit_settings", "RestartSec", "4min 90s", "4 minutes"),
+        ("unit_settings", "RestartMaxDelaySec", "infinity", "60"),
+    ],
+)
+def test_refuses_a_value_that_disables_a_safeguard(
+    inventory: Inventory, key: str, name: str, refused: str, allowed: str
+) -> None:
+    def write(value: str) -> None:
+        text = f"{key}: {{{name}: {value}}}"
+        if key == "unit_settings":
+            inventory.nodes(f"name: a, {text}")
+        else:
+            inventory.settings(x=text)
+
+    write(refused)
+    (problem,) = inventory.problems
+    assert f"{name} must be at " in problem
+    assert f"got {refused}: " in problem
+    write(allowed)
+    inventory.load()
