@@ -140,6 +140,18 @@ def test_results_expire_when_the_app_says(inventory: Inventory, own: Any, used: 
     assert (cluster.result_expires, len(lines)) == (used, shown)
 
 
+@pytest.mark.parametrize("own", [None, 0])
+def test_warns_until_the_inventory_limits_results_that_the_app_keeps_forever(
+    inventory: Inventory, own: int | None
+) -> None:
+    manifest = json.loads(json.dumps(settings.of(joined(result_expires=own), {})))
+    (finding,) = of_settings(app_settings.adopted(inventory.load(), manifest), manifest)
+    assert (finding.id, finding.severity) == ("results-expire", "warning")
+    assert list(finding.subjects) == [f"result_expires = {own}; clusterkit: 86400"]
+    inventory.settings(result_expires="result_expires: 604800")
+    assert not of_settings(app_settings.adopted(inventory.load(), manifest), manifest)
+
+
 @pytest.mark.parametrize(
     ("node", "own", "longest"),
     [

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _OF_SETTINGS: Final = (
     *("replaced-result-backend", "replaced-scheduler", "overridden-settings", "weakened-settings"),
-    *("small-prefetch", "soft-limit-unreached", "pool-ignores-keys"),
+    *("small-prefetch", "soft-limit-unreached", "pool-ignores-keys", "results-expire"),
 )
 
 

@@ -47,6 +47,8 @@ def _overrides(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
 
 def _needs_decision(manifest: Manifest, name: str) -> bool:
     value = manifest.get("own_settings", {}).get(name)
+    if name == "result_expires":
+        return bool(value) and not manifest.get("defaults", {}).get(name)
     return bool(value and name in _ORDINARY and not value.startswith(_ORDINARY[name]))
 
 
@@ -74,6 +76,18 @@ def replaced_result_backend(cluster: Cluster, manifest: Manifest) -> Iterator[st
         line := _overrides(cluster, manifest).get("result_backend")
     ):
         yield line.partition(" (")[0]
+
+
+@rule(
+    "warning",
+    "the app keeps its results forever, but the cluster deletes them",
+    fix="set `result_expires` in the inventory to the seconds for which the app needs a result",
+)
+def results_expire(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """An expired result reads as PENDING. Results must expire, because a full store stops every queue."""
+    is_undecided = "result_expires" in cluster.omitted.get("", {})
+    if is_undecided and _needs_decision(manifest, "result_expires"):
+        yield _overrides(cluster, manifest)["result_expires"].partition(" (")[0]
 
 
 @rule(
