@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 import psutil
 import pytest
@@ -12,8 +13,10 @@ from rich.console import Console
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import checks
+from clusterkit.ops.operations import pause
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.schedule_keys import LOCK
+from clusterkit.runtime.errors import ClusterUnreachableError
 from tests.support.harness import LocalCluster, suspended
 
 pytestmark = [pytest.mark.live_services("worker-all", "scheduler", "flower", "metrics"), pytest.mark.gate]
@@ -75,3 +78,20 @@ def test_reports_an_exporter_that_cannot_read_the_store(cluster: LocalCluster) -
 def test_reports_a_store_that_rejects_writes(cluster: LocalCluster) -> None:
     with changed_store(cluster, "CONFIG SET maxmemory 1", "CONFIG SET maxmemory 1gb"):
         cluster.wait_for_problems("the result store rejects writes")
+
+
+def test_a_revoke_and_a_pause_name_a_full_store_without_retrying(cluster: LocalCluster) -> None:
+    model = cluster.model
+    with (
+        changed_store(cluster, "CONFIG SET maxmemory 1", "CONFIG SET maxmemory 1gb"),
+        session.store(model) as store,
+    ):
+        store.config_resetstat()
+        with pytest.raises(ClusterUnreachableError, match="cannot revoke tasks: the result store is full"):
+            session.operator_app(model).control.revoke("a-task")
+        with pytest.raises(ClusterUnreachableError, match="cannot pause queue io: the result store is full"):
+            pause.pause(model, "io", "a flood", print)
+        refusals: Any = store.info("commandstats")
+    # The scheduler and the worker's reports are refused too, but a retry would add 60 of each.
+    assert refusals["cmdstat_zadd"]["rejected_calls"] < 30
+    assert not pause.resume(model, "io", print).changed  # deleting needs no room

@@ -35,6 +35,7 @@ from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.config import hidden_arguments
 from clusterkit.runtime.core.store import overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
+    failing_if_full,
     retry_timeout_of,
     store_addresses,
     store_client,
@@ -367,11 +368,13 @@ class Backend(EncodingBackend):
 
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
+            ClusterUnreachableError: the result store is full.
         """
         try:
             for start in range(0, len(names), revokes.BATCH):
                 entries = revokes.entries(names[start : start + revokes.BATCH], seconds)
-                self.ensure(self.replicated, (partial(revokes.add, entries),))
+                with failing_if_full("revoke tasks"):
+                    self.ensure(self.replicated, (partial(revokes.add, entries),))
         except redis.exceptions.NoPermissionError as error:
             raise NotAllowedError(
                 f"{self.cluster.user_label} may not revoke or abort tasks",

@@ -34,7 +34,7 @@ from clusterkit.runtime.compat.results.redis_client import (
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.config import stops
-from clusterkit.runtime.errors import NotAllowedError
+from clusterkit.runtime.errors import ClusterUnreachableError, NotAllowedError
 from clusterkit.runtime.util import probes
 from clusterkit.runtime.util.watchdog import watchdog
 
@@ -77,6 +77,9 @@ _PERMANENT: Final = re.compile(
     re.IGNORECASE,
 )
 _not_retried: Final[ContextVar[list[Exception] | None]] = ContextVar("not_retried", default=None)
+_fails_if_full: Final = ContextVar("fails_if_full", default=False)
+#: Part of the reply to a write if the store has reached `maxmemory`, in Valkey and in Redis.
+_FULL: Final = "used memory > 'maxmemory'"
 #: redis-py puts this between a pipeline's command, which may contain any text, and the error reply.
 _IN_PIPELINE: Final = " of pipeline caused error: "
 #: A refusal names the key only in a pipeline. Otherwise it names a command that only RedBeat sends.
@@ -181,6 +184,8 @@ class RetryPolicy(Retry):
             # Only a new replica can get new credentials. The unfinished task is delivered again.
             is_leaving = bool(self.cluster and self.cluster.node) and stops.is_stopping()
             return is_leaving and causes.of(error) in {causes.CERTIFICATE, causes.LOGIN}
+        if _fails_if_full.get() and _FULL in str(error):
+            return True
         return waited >= self.seconds or isinstance(error, redis.exceptions.AuthenticationError)
 
 
@@ -196,6 +201,31 @@ def without_retries() -> Iterator[list[Exception]]:
         yield errors
     finally:
         _not_retried.reset(token)
+
+
+@contextlib.contextmanager
+def failing_if_full(action: str) -> Iterator[None]:
+    """Do not wait for room in a full store, unless this process waits forever. ``action`` names the write.
+
+    An operator who tries to stop a flood of tasks needs the remedy at once.
+
+    Raises:
+        ClusterUnreachableError: the result store has reached its memory limit.
+    """
+    token = _fails_if_full.set(True)
+    try:
+        yield
+    except TransientReplyError as error:
+        if _FULL not in str(error):
+            raise
+        raise ClusterUnreachableError(
+            f"cannot {action}: the result store is full",
+            next_step="raise `result_memory` in the inventory and run clusterkit cluster up (or enlarge the"
+            " store of `result_url`), then try again. To remove waiting tasks without the store, run"
+            " clusterkit queue dump",
+        ) from error
+    finally:
+        _fails_if_full.reset(token)
 
 
 def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAllowedError:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.pauses import PREFIX, Pause
 from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState
+from clusterkit.runtime.core.store.connection import failing_if_full
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ def save(store: Redis, queue: str, who: str, reason: str) -> bool:
 
     Raises:
         BadInputError: ``reason`` is empty.
+        ClusterUnreachableError: the result store is full.
     """
     if not reason.strip():
         raise BadInputError(
@@ -31,7 +33,8 @@ def save(store: Redis, queue: str, who: str, reason: str) -> bool:
             next_step="say why the queue is paused; the cluster's status shows that text",
         )
     record = Pause(queue, who, datetime.now(UTC).isoformat(timespec="seconds"), " ".join(reason.split()))
-    return bool(store.set(PREFIX + queue, json.dumps(record.to_json()), nx=True))
+    with failing_if_full(f"pause queue {queue}"):
+        return bool(store.set(PREFIX + queue, json.dumps(record.to_json()), nx=True))
 
 
 def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, PauseState]:
