@@ -95,3 +95,8 @@ def test_a_revoke_and_a_pause_name_a_full_store_without_retrying(cluster: LocalC
     # The scheduler and the worker's reports are refused too, but a retry would add 60 of each.
     assert refusals["cmdstat_zadd"]["rejected_calls"] < 30
     assert not pause.resume(model, "io", print).changed  # deleting needs no room
+
+
+def test_names_the_limit_of_a_store_that_refuses_connections(cluster: LocalCluster) -> None:
+    with changed_store(cluster, "CONFIG SET maxclients 1", "CONFIG SET maxclients 10000"):
+        cluster.wait_for_problems("raise `maxclients` in `valkey_settings`", absent="this machine's network")

@@ -420,6 +420,15 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
         cluster.command("cluster doctor"),
     )
     yield Alert(
+        "ClusterkitStoreConnections",
+        "page",
+        "clusterkit_store_connections_ratio > 0.8",
+        "5m",
+        "the result store has used {{ $value | humanizePercentage }} of its connections",
+        "At the limit, it refuses new pool processes and producers.",
+        cluster.command("cluster doctor"),
+    )
+    yield Alert(
         "ClusterkitStoreReplicaMissing",
         "ticket",
         # A replica that keeps resynchronizing is in sync for moments, which must not reset the timer.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
@@ -43,6 +44,8 @@ GROUP_SERVICES: Final[dict[Group, str]] = {
 _IF_PERSISTENT: Final = "if this lasts more than a minute"
 #: The number of recent audit log entries to search for an unfinished deployment.
 _COMMANDS: Final = 200
+#: With TLS, a result store cannot say that it has reached `maxclients`: it closes before the handshake.
+_CLOSED_AT_ONCE: Final = re.compile(r"\bEOF\b|reset by peer|Broken pipe|closed by server")
 
 
 def up(cluster: Cluster) -> str:
@@ -379,11 +382,24 @@ def of_unreachable(
 ) -> list[Finding]:
     """Return a problem per connection error. ``errors`` maps `brokers` or `results` to the error."""
     return [
-        Finding(str(error), _unreachable_advice(cluster, services, group)) for group, error in errors.items()
+        Finding(str(error), _unreachable_advice(cluster, services, group, str(error)))
+        for group, error in errors.items()
     ]
 
 
-def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -> str:
+def more_connections(cluster: Cluster) -> str:
+    """Return the remedy for a result store that has reached its limit of connections, or is near it."""
+    larger = f"raise `maxclients` in `valkey_settings` and run `{up(cluster)}`"
+    if not cluster.own_store or cluster.service_backend == "compose":
+        larger = "raise the store's `maxclients`"
+    return f"stop a producer that leaks connections, lower the `concurrency` of gevent nodes, or {larger}"
+
+
+def _unreachable_advice(
+    cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group, error: str
+) -> str:
+    if group == "results" and "max number of clients" in error:
+        return f"the store has reached its limit of connections: {more_connections(cluster)}"
     if not cluster.group(group):
         return (
             f"check the existing server and the network; after a change of its URL or CA, run `{up(cluster)}`"
@@ -403,6 +419,11 @@ def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], g
         return down[0].fix
     # The services run, so the fault may be on the way to them. Stopping them could cause the outage.
     logs = cluster.log_command(GROUP_SERVICES[group], " ".join(cluster.group(group)))
+    if group == "results" and _CLOSED_AT_ONCE.search(error):
+        return (
+            "the store runs, but closed the connection, as it does at its limit of connections:"
+            f" {more_connections(cluster)}. For other causes, see `{logs}`"
+        )
     again = (
         "clusterkit compose status"
         if cluster.service_backend == "compose"

@@ -166,6 +166,9 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_store_memory_limit_bytes": Metric(
         "gauge", (), "Memory use at which the result store refuses writes; 0 means no limit."
     ),
+    "clusterkit_store_connections_ratio": Metric(
+        "gauge", (), "Share of the result store's limit of connections that is in use."
+    ),
     "clusterkit_store_full_in_seconds": Metric(
         "gauge",
         (),
@@ -311,9 +314,11 @@ class Metrics:
             yield from _of_worker((logical(worker), worker), report)
 
     def _of_store_health(self, servers: list[tuple[str, str, str, int]]) -> Iterator[Value]:
-        info: Any = self._store.info("memory", "replication")
+        info: Any = self._store.info("memory", "replication", "clients")
         yield "clusterkit_store_memory_bytes", (), (info["used_memory"],)
         yield "clusterkit_store_memory_limit_bytes", (), (info["maxmemory"],)
+        if info.get("maxclients"):  # a provider may hide it
+            yield "clusterkit_store_connections_ratio", (), (info["connected_clients"] / info["maxclients"],)
         if self._result_expires:
             outlook = forecast.read(self._store, info, self._result_expires)
             if outlook.full_in is not None:

@@ -255,6 +255,12 @@ CASES = (
         "clusterkit_store_replicas_missing{} 1x9 0 0 1x27 0x900",
     ),
     Case("ClusterkitChordOverdue", ("4m", "6m", "21m"), {}, "clusterkit_chords_overdue{} 2x39 0x900"),
+    Case(
+        "ClusterkitStoreConnections",
+        ("4m", "6m", "21m"),
+        {},
+        "clusterkit_store_connections_ratio{} 0.9x39 0.1x900",
+    ),
     Case("ClusterkitSchedulerMissing", ("4m", "6m", "21m"), {}, "clusterkit_scheduler_up{} 0x39 1x900"),
     Case(
         "ClusterkitCertificateExpiring",

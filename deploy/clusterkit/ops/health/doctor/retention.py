@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import monitoring
 from clusterkit.ops.health import problems, store_problems
-from clusterkit.ops.health.doctor.rules import rule
+from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.preflight.report import Verdict
 
@@ -54,6 +54,18 @@ def store_nearly_full(facts: Facts) -> Iterator[Finding]:
 def chord_stuck(facts: Facts) -> Iterator[Finding]:
     """Report chords whose body or error callbacks are overdue, or that can no longer finish."""
     yield from store_problems.of_chords(facts)
+
+
+@rule(Severity.WARNING, "docs/howto/alerts.md#clusterkitstoreconnections")
+def store_connections(facts: Facts) -> Iterator[Finding]:
+    """Report a result store that is close to its limit of connections. At the limit, it refuses new ones."""
+    connections, limit = facts.store.get("connected_clients", 0), facts.store.get("maxclients")
+    if limit and connections > NEARLY * limit:
+        yield Finding(
+            "the result store has used most of its connections",
+            seen=f"{connections:,} of {limit:,}",
+            fix=problems.more_connections(facts.cluster),
+        )
 
 
 @rule(Severity.WARNING, "Celery 5.7, celery/beat.py: the scheduler sends unknown tasks by name")

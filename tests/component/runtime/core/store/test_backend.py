@@ -29,6 +29,7 @@ from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 
+from clusterkit.ops.health import problems
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
 from clusterkit.runtime.compat import versions
@@ -613,6 +614,10 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
     with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
             wait_until("the server answers", trusting.ping)
+            trusting.config_set("maxclients", 1)
+            with pytest.raises(redis.exceptions.ConnectionError, match=problems._CLOSED_AT_ONCE):
+                store_client(cluster_file(result_url=url, ca_file=str(system.ca_path)), retry_for=0).ping()
+            trusting.config_set("maxclients", 100)
             public = cluster_file(result_url=url.replace("redis:", "rediss:"))
             assert store_client(public, retry_for=0).ping(), "without a CA file, the system's CAs apply"
             with pytest.raises(redis.exceptions.ConnectionError, match="cause: a TLS certificate was"):

@@ -90,6 +90,7 @@ FOUND = {
 }
 #: Rules that need several hosts or state on the control machine, and have their own tests.
 TESTED_SEPARATELY = {
+    "store-connections",
     "advisories-outdated",
     "chord-stuck",
     "drift",
@@ -350,3 +351,11 @@ def test_reports_the_hosts_with_a_pending_restart(inventory: Inventory) -> None:
     (finding,) = retention.restart_pending.check(facts)
     assert finding.seen == "libssl"
     assert "clusterkit host stop h2" in finding.fix
+
+
+@pytest.mark.parametrize(("connections", "expected"), [(800, []), (801, ["801 of 1,000"])])
+def test_reports_a_store_near_its_limit_of_connections(
+    healthy: Facts, connections: int, expected: list[str]
+) -> None:
+    facts = replace(healthy, store={"connected_clients": connections, "maxclients": 1_000})
+    assert [finding.seen for finding in retention.store_connections.check(facts)] == expected
