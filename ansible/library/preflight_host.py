@@ -16,6 +16,7 @@ Options:
 Returns:
     python, machine, cores: The host's Python version, architecture and usable cores.
     memory, disk: The host's memory, and the size of the file system of `home`, in MiB.
+    queue_logs: The bytes in the log segments of the broker's quorum queues.
     running: Whether a process of the cluster (systemd) or its supervisord is running.
     packages, programs: The missing packages that can be installed; the paths, as in `distribution_packages`.
     servers: The version and the backported fixes of RabbitMQ and Valkey, if they are among `packages`.
@@ -28,6 +29,7 @@ Returns:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import pwd
@@ -475,6 +477,16 @@ def check_limits(host: Host, memory_free_mb: int, processes_free: int) -> Iterat
         yield Problem(what, "raise the limit of this container or session (pids.max, TasksMax)")
 
 
+def queue_logs(home: str) -> int:
+    """Return the bytes in the log segments of the quorum queues of the broker in `home`, if there is one."""
+    size = 0
+    with contextlib.suppress(OSError):  # the broker has just deleted a queue
+        for segment in Path(home).glob("rabbitmq/data/*/quorum/*/*/*.segment"):
+            with contextlib.suppress(OSError):
+                size += segment.stat().st_size
+    return size
+
+
 def restart_reasons(pids: list[int], root: Path = Path("/")) -> list[str]:
     """Return the signs of an update that is not in effect yet.
 
@@ -591,6 +603,7 @@ def main() -> None:
     result["servers"] = server_versions(programs)
     disk = os.statvfs(nearest_directory(Path(home)))
     result["disk"] = disk.f_blocks * disk.f_frsize // 2**20
+    result["queue_logs"] = queue_logs(home)
     result["store"] = store_program(programs)
     result["restart_reasons"] = [] if supervised else restart_reasons([process.pid for process in processes])
     module.exit_json(changed=False, packages=missing, programs=programs, **result)

@@ -6,8 +6,10 @@ Faults that take long to cause are tested in tests/unit/ops/health/doctor/, with
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Any
 
+import amqp
 import pytest
 
 from clusterkit.ops.operations import schedule
@@ -94,6 +96,25 @@ def test_doctor_finds_only_the_advisories_of_the_pinned_servers_on_a_healthy_clu
         for server in ("RabbitMQ 4.2.5", "Valkey 9.1.0")
     ]
     assert "CVE-2026-66079" in found[0]["seen"]
+
+
+def test_doctor_reports_large_tasks_that_have_finished_behind_a_running_one(cluster: LocalCluster) -> None:
+    def sizes() -> list[str]:
+        return [finding["seen"] for finding in findings(cluster) if finding["rule"] == "queue-fills-disk"]
+
+    with operator_app(cluster.model).connection_for_write() as connection:
+        channel = connection.default_channel
+        channel.queue_declare("large", durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"})
+        try:
+            for number in range(3_000):
+                channel.basic_publish_confirm(amqp.Message(b"x" * 300_000), "", "large")
+                message = channel.basic_get("large")
+                if number:  # the first stays unacknowledged, like a long task
+                    channel.basic_ack(message.delivery_tag)
+            (seen,) = eventually(sizes, what="the doctor reports the queue", every=1)
+        finally:
+            channel.queue_delete("large")
+    assert re.search(r"[3-9]\d\d MB of finished tasks", seen)
 
 
 def test_doctor_reports_each_misconfiguration(misconfigured: LocalCluster) -> None:

@@ -61,6 +61,8 @@ class HostFacts:
     """The host's memory in MiB, within its cgroup's limit; 0 if unknown."""
     disk: int = 0
     """The size in MiB of the file system that has the cluster's home; 0 if unknown."""
+    queue_logs: int = 0
+    """The bytes that the broker's quorum queues take on disk, without their shared write-ahead log."""
 
     @classmethod
     def of(cls, result: dict[str, Any], *, proxied: bool = False) -> Self:
@@ -70,11 +72,8 @@ class HostFacts:
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the facts as Ansible variables, except those that a deployment itself changes."""
-        return {
-            name: value
-            for name, value in asdict(self).items()
-            if name not in {"running", "operators", "servers", "store", "restart_reasons", "proxied"}
-        }
+        changing = {"running", "operators", "servers", "store", "restart_reasons", "proxied", "queue_logs"}
+        return {name: value for name, value in asdict(self).items() if name not in changing}
 
 
 def refuse_mixed_stores(hosts: Mapping[str, HostFacts]) -> None:

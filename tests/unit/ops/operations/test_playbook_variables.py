@@ -45,6 +45,7 @@ FACTS: dict[str, Any] = {
     "cores": 2,
     "memory": 8192,
     "disk": 40_000,
+    "queue_logs": 0,
     "control_address": "192.0.2.9",
     "programs": {},
     "operators": [],

@@ -29,6 +29,10 @@ _MAX_LENGTH: Final = 80
 _MB: Final = 10**6
 #: Log entries beyond those of a queue's own messages. 50,000 tasks took 188 MB on RabbitMQ 4.2.5.
 _LONG_LOG: Final = 50_000
+#: The same in bytes, for large messages. A queue truncates its log after about 64 MB, or 4,096 entries.
+_LARGE_LOG: Final = 256 * _MB
+#: Bytes that a waiting message takes in the log besides its body (docs/howto/sizing.md).
+_OVERHEAD: Final = 4_000
 #: A message's publish, its expiry or requeue, and its acknowledgement.
 _ENTRIES_PER_MESSAGE: Final = 3
 
@@ -71,13 +75,18 @@ def broker_near_limit(facts: Facts) -> Iterator[Finding]:
 @rule(Severity.NOTE, "docs/howto/alerts.md#clusterkitdiskfills")
 def queue_fills_disk(facts: Facts) -> Iterator[Finding]:
     """Report queues that keep finished tasks on disk, behind a long task or an undeliverable message."""
+    on_disk = max((host.queue_logs for host in facts.hosts.checked.values()), default=0)
+    kept = on_disk - sum(queue.size + _OVERHEAD * queue.messages for queue in facts.queues.values())
     for name, entries in facts.log_lengths.items():
         queue = facts.queues[name]
-        if entries and entries > _LONG_LOG + _ENTRIES_PER_MESSAGE * queue.messages:
+        surplus = (entries or 0) - _ENTRIES_PER_MESSAGE * queue.messages
+        # The broker reports no bytes for each queue, so each that holds back its log is a suspect.
+        if surplus > _LONG_LOG or (surplus > 0 and kept > _LARGE_LOG):
             cause, fix = _undeliverable(facts, name) if queue.held else _unacknowledged(facts, name)
+            size = f", and {kept // _MB:,} MB of finished tasks in all queues" if kept >= _MB else ""
             yield Finding(
                 f"queue {name} keeps everything since its oldest message on the broker's disk",
-                seen=f"{entries:,} log entries for {queue.messages:,} messages; {cause}",
+                seen=f"{entries:,} log entries for {queue.messages:,} messages{size}; {cause}",
                 fix=fix,
             )
 

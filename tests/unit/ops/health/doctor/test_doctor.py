@@ -16,7 +16,7 @@ import pytest
 
 from clusterkit.ops.config import advisories
 from clusterkit.ops.config.host_requirements import HostFacts
-from clusterkit.ops.health.doctor import doctor, retention, workers
+from clusterkit.ops.health.doctor import broker, doctor, retention, workers
 from clusterkit.ops.health.doctor.doctor import RULES, judge
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.findings import Finding, Severity
@@ -359,3 +359,19 @@ def test_reports_a_store_near_its_limit_of_connections(
 ) -> None:
     facts = replace(healthy, store={"connected_clients": connections, "maxclients": 1_000})
     assert [finding.seen for finding in retention.store_connections.check(facts)] == expected
+
+
+@pytest.mark.parametrize(
+    ("finished", "waiting", "reported"), [(995, 0, True), (100, 0, False), (100, 900, False)]
+)
+def test_reports_large_finished_tasks_behind_a_long_task(
+    healthy: Facts, finished: int, waiting: int, *, reported: bool
+) -> None:
+    """The sizes are in MB. 4,000 finished tasks leave far fewer log entries than the rule's limit."""
+    queue = replace(healthy.queues["cpu"], ready=0, unacknowledged=1, size=waiting * 10**6)
+    host = HostFacts("", "", "", {}, queue_logs=(finished + waiting) * 10**6)
+    facts = replace(
+        healthy, queues={"cpu": queue}, log_lengths={"cpu": 8_000}, hosts=Hosts((), checked={"h1": host})
+    )
+    findings = list(broker.queue_fills_disk.check(facts))
+    assert ["994 MB of finished tasks" in finding.seen for finding in findings] == [True] * reported
