@@ -346,7 +346,7 @@ class _Loader:
                     for path, place in self.positions.items()
                     if path[-2:-1] == ("secrets",)
                     or path[:1] == ("alerts",)
-                    or path in {*_OF_EXISTING_SERVERS, ("env_file",)}
+                    or path in {*_OF_EXISTING_SERVERS, ("env_file",), ("flower_certificate",)}
                 },
                 "warnings": tuple(self._line(warning) for warning in self.warnings),
             }

@@ -88,7 +88,7 @@ def _model_at(path: KeyPath) -> type[BaseModel]:
     match path:
         case ("secrets", _) | ("worker_nodes", _, "secrets", _):
             model = AppSecret
-        case ("alerts", _) | ("broker_url" | "broker_api_url" | "result_url",):
+        case ("alerts", _) | ("broker_url" | "broker_api_url" | "result_url" | "flower_certificate",):
             model = SecretSource
         case ("worker_nodes", _, "concurrency"):
             model = Sizes

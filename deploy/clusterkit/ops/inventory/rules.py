@@ -307,6 +307,7 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
         "client_networks": "other backends have no firewall",
         "worker_networks": "other backends have no firewall",
         "client_certificates": "other backends do not use TLS",
+        "flower_certificate": "other backends do not use TLS",
         "operator_networks": "other backends have no firewall",
         "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
         "rabbitmq_plugins": "other backends enable only the management plugin",

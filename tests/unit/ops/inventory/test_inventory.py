@@ -384,7 +384,7 @@ MISTAKES = {
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, result_memory, unknown_task_timeout,"
             " defer_calls_by_name,"
-            " priority_order, force_acks_late, logins, single_sign_on,"
+            " priority_order, force_acks_late, logins, single_sign_on, flower_certificate,"
             " history_days, history_max_mib, history_arguments,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " log_level, log_format,"

@@ -11,6 +11,7 @@ from clusterkit.runtime.contract.logins import PROXY
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
     from clusterkit.ops.state.credentials.pki import Pki
     from clusterkit.ops.state.credentials.secrets import Secrets
 
@@ -20,19 +21,24 @@ _NGINX: Final = "/usr/sbin/nginx -e stderr"
 _TEMPORARY: Final = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
-def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, dict[str, Any]]:
+def entries(
+    cluster: Cluster, secrets: Secrets, pki: Pki | None, own: OwnCertificate | None = None
+) -> dict[str, dict[str, Any]]:
     """Return the role's data by host. A cluster without TLS has no proxy."""
-    return {host: _entry(cluster, secrets, pki, host) for host in cluster.group("monitors")} if pki else {}
+    monitors = cluster.group("monitors")
+    return {host: _entry(cluster, secrets, pki, host, own) for host in monitors} if pki else {}
 
 
-def configuration(cluster: Cluster, host: str, vhost: str) -> str:
-    """Return the content of nginx.conf on ``host``."""
+def configuration(cluster: Cluster, host: str, vhost: str, own_names: tuple[str, ...] = ()) -> str:
+    """Return the content of nginx.conf on ``host``. ``own_names`` are those of the team's certificate."""
     return render(
         "proxy",
         "nginx.conf.j2",
         directory=f"{cluster.home}/proxy",
         temporary=_TEMPORARY,
         listen=_listen(cluster, host),
+        host=host,
+        own_names=own_names,
         ports=cluster.ports,
         prometheus=cluster.prometheus,
         brokers=[cluster.listen_address(name) for name in cluster.group("brokers")],
@@ -46,7 +52,9 @@ def _listen(cluster: Cluster, host: str) -> str:
     return f"[{address}]:{cluster.ports.flower}" if ":" in address else f"{address}:{cluster.ports.flower}"
 
 
-def _entry(cluster: Cluster, secrets: Secrets, pki: Pki, host: str) -> dict[str, Any]:
+def _entry(
+    cluster: Cluster, secrets: Secrets, pki: Pki, host: str, own: OwnCertificate | None
+) -> dict[str, Any]:
     directory = f"{cluster.home}/proxy"
     command, pid = f"{_NGINX} -c {directory}/nginx.conf", f"pid {directory}/run/nginx.pid;"
     names = ("", "/run", "/tmp", "/tls", *(f"/tmp/{name}" for name in _TEMPORARY))  # noqa: S108 - not /tmp
@@ -56,11 +64,13 @@ def _entry(cluster: Cluster, secrets: Secrets, pki: Pki, host: str) -> dict[str,
     users = [(user, password) for user, password in users if user != PROXY]
     # A reload is enough for these files.
     files: list[File] = [
-        *files_in(f"{directory}/tls", certificates(pki, host)),
+        *files_in(f"{directory}/tls", certificates(pki, host) | ({"own.pem": own.pem} if own else {})),
         {"path": f"{directory}/users", "content": "\n".join(map(":{PLAIN}".join, users)) + "\n"},
         {
             "path": f"{directory}/nginx.conf",
-            "content": configuration(cluster, host, Servers(cluster, secrets).vhost),
+            "content": configuration(
+                cluster, host, Servers(cluster, secrets).vhost, own.names if own else ()
+            ),
             # As root, to bind the port. Without the pid file, which nginx creates even for a check.
             "validate": f"{_NGINX} -t -c %s -g 'user {USER}; pid /dev/null;'",
         },

@@ -11,6 +11,7 @@ from clusterkit.ops.inventory.app_variables import (
     APP_VARIABLES,
     EnvFiles,
     Environment,
+    SecretSource,
     SecretSources,
     Umask,
 )
@@ -251,8 +252,12 @@ class Settings(Model):
     `administrator`. Passwords are generated."""
 
     single_sign_on: bool = False
-    """Let [a proxy with its own password](../howto/logins.md) name the person in the
+    """Let [a proxy with its own password](../howto/logins.md#use-single-sign-on) name the person in the
     header `X-Forwarded-Email`. The email addresses in `logins` then have no password."""
+
+    flower_certificate: SecretSource | None = None
+    """[Your own certificate](../howto/logins.md#use-your-own-certificate) for Flower's DNS name: a secret,
+    such as `{file: secrets.yml}`, with the chain and the private key in PEM. Requires systemd."""
 
     history_days: int = Field(default=7, ge=1, le=366)
     """Days for which the [task history](../history.md) keeps a task after its last event."""

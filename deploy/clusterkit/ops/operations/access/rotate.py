@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses, cluster_files, sizes
@@ -21,18 +21,20 @@ from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.operations.deploy.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
-from clusterkit.ops.state.credentials import pki, secrets
+from clusterkit.ops.state.credentials import app_environment, pki, secrets
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from rich.console import Console
 
     from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.config.host_requirements import HostFacts
     from clusterkit.ops.inventory.model import Cluster
+
+    #: Returns the playbook's variables.
+    _Variables = Callable[[Credentials], dict[str, Any]]
 
 _ALERTMANAGER: Final = "alertmanager"
 
@@ -60,7 +62,7 @@ def rotate(  # noqa: PLR0913 - the command's options
     certificates.require(cluster)
     cluster = addresses.resolved(cluster)
     identities, roles = addresses.identities(cluster), list(rotation.owners(cluster))
-    with _started(cluster, "rotate", console) as (progress, hosts):
+    with _started(cluster, "rotate", console) as (progress, variables):
         is_settled = pki.stored(cluster).step == "settled"
         if finish:
             _check_finish(cluster, roles, force=revoke, has_new_ca=not is_settled)
@@ -75,7 +77,7 @@ def rotate(  # noqa: PLR0913 - the command's options
         retires = finish or revoke or certs.step in {"issue", "drop"}
         while True:
             keys = Credentials(secrets.of(cluster), certs)
-            _deploy(cluster, keys, hosts, progress, retired=roles if retires else ())
+            _deploy(cluster, keys, variables, progress, retired=roles if retires else ())
             if not retires:
                 return certs
             if certs.step == "drop":  # before the rotation counts as finished, so that a rerun repeats it
@@ -99,7 +101,7 @@ def passwords(
     _, name = rotation.owners(cluster)[roles[0]]
     if Servers(cluster, secrets.of(cluster)).shared_login:
         cluster.require_own("brokers", f"without an administrator's login, rotating {name}")
-    with _started(cluster, f"rotate {name}", console) as (progress, hosts):
+    with _started(cluster, f"rotate {name}", console) as (progress, variables):
         if not cluster.own_store:
             progress.notify(
                 "old exports keep their access to the result store until result_url's login changes"
@@ -109,20 +111,19 @@ def passwords(
         else:
             secrets.renew(cluster, roles, revoke=revoke)
         _deploy(
-            cluster, Credentials.load(cluster), hosts, progress, retired=roles if finish or revoke else ()
+            cluster, Credentials.load(cluster), variables, progress, retired=roles if finish or revoke else ()
         )
 
 
 @contextlib.contextmanager
-def _started(
-    cluster: Cluster, title: str, console: Console
-) -> Iterator[tuple[Progress, dict[str, HostFacts]]]:
+def _started(cluster: Cluster, title: str, console: Console) -> Iterator[tuple[Progress, _Variables]]:
+    certificate = app_environment.certificate(cluster)  # this may prompt, so it precedes the progress display
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with locked_progress(cluster, title, phases, console) as progress:
         Clone(cluster).check_inventory()  # the playbook also applies the firewall, queues and users
         hosts = prepare.check_hosts(cluster, progress)
         progress.notify(*store_size.check(cluster, sizes.memory_of(hosts)))
-        yield progress, hosts
+        yield progress, lambda keys: extra_vars.for_servers(cluster, keys, hosts, certificate)
 
 
 def _check_finish(cluster: Cluster, roles: list[str], *, force: bool, has_new_ca: bool = False) -> None:
@@ -147,13 +148,13 @@ def _check_finish(cluster: Cluster, roles: list[str], *, force: bool, has_new_ca
 def _deploy(
     cluster: Cluster,
     keys: Credentials,
-    hosts: dict[str, HostFacts],
+    variables: _Variables,
     progress: Progress,
     retired: Collection[str],
 ) -> None:
     """Apply ``keys`` without the old passwords of the accounts ``retired``."""
     keys = replace(keys, secrets=keys.secrets.retired(retired))
-    playbook.run(cluster, "rotate", extra_vars.for_servers(cluster, keys, hosts), progress)
+    playbook.run(cluster, "rotate", variables(keys), progress)
     existing_servers.declare(cluster, keys.secrets, progress)
     keys.write_ca(cluster)
     if retired or keys.secrets.unfinished:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.host_requirements import HostFacts
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
 
 #: The inventory groups whose hosts get the release.
 APP_GROUPS: Final = ("workers", "schedulers", "monitors")
@@ -51,7 +52,7 @@ def for_release(
 ) -> dict[str, Any]:
     """Return the variables for playbooks that deploy the release ``built`` to the cluster."""
     archives = {name: built.archives[target] for name, target in targets(cluster, hosts).items()}
-    variables = for_servers(cluster, keys, hosts)
+    variables = for_servers(cluster, keys, hosts, environment.certificate)
     app = App(cluster, keys.secrets, environment, built.id)
     monitors = {
         name: helpers.environment(archives[name]) for name in cluster.group("monitors") if name in archives
@@ -80,8 +81,16 @@ def for_brokers(cluster: Cluster) -> dict[str, Any]:
     return for_servers(cluster, Credentials.load(cluster), {})
 
 
-def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]) -> dict[str, Any]:
-    """Return the variables for playbooks that configure brokers, result stores, the proxy and the network."""
+def for_servers(
+    cluster: Cluster,
+    keys: Credentials,
+    hosts: dict[str, HostFacts],
+    certificate: OwnCertificate | None = None,
+) -> dict[str, Any]:
+    """Return the variables for playbooks that configure brokers, result stores, the proxy and the network.
+
+    A playbook that applies the proxy's role needs the inventory's ``certificate``.
+    """
     authorities = Servers(cluster, keys.secrets).authorities
     return {
         **session.base_variables(cluster),
@@ -91,7 +100,7 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
             "rabbitmq": rabbitmq.entries(
                 cluster, keys.secrets, keys.pki, *servers.rabbitmq_paths(cluster), disks=sizes.disk_of(hosts)
             ),
-            "proxy": proxy.entries(cluster, keys.secrets, keys.pki),
+            "proxy": proxy.entries(cluster, keys.secrets, keys.pki, certificate),
             "valkey": valkey.entries(cluster, keys.secrets, keys.pki, sizes.memory_of(hosts)),
         },
         "cluster_bundle": "",

@@ -1,4 +1,4 @@
-"""Resolve the app's environment variables and secrets, and the secrets of alert receivers.
+"""Resolve the app's variables and secrets, the secrets of alert receivers, and Flower's certificate.
 
 Secrets are read from their sources at each deployment and are never stored on the control machine.
 """
@@ -17,7 +17,7 @@ import yaml
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import env_files
 from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
-from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.credentials import flower_certificate, keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
 from clusterkit.runtime.release.environment import file_value, packed
 
@@ -42,6 +42,7 @@ class AppEnvironment:
     services: Mapping[str, Mapping[str, str]] = field(repr=False)
     alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
     """Values of the secrets under `alerts` in the inventory, by key. The app's services do not get them."""
+    certificate: flower_certificate.OwnCertificate | None = None
 
     def of(self, service: str) -> Mapping[str, str]:
         """Return the variables of ``service``. Only worker nodes have variables of their own."""
@@ -107,6 +108,7 @@ def load(cluster: Cluster) -> AppEnvironment:
             )
             for key, source in cluster.alerts.secrets.items()
         },
+        reader.certificate(),
     )
     reader.problems += [
         f"the variables of {service} exceed {_MAX_LENGTH:,} characters in total, secret files included:"
@@ -121,6 +123,17 @@ def load(cluster: Cluster) -> AppEnvironment:
             next_step="fix these problems and run the command again",
         )
     return resolved
+
+
+def certificate(cluster: Cluster) -> flower_certificate.OwnCertificate | None:
+    """Read only the inventory's `flower_certificate`. Raise `PreflightError` as `load` does."""
+    reader = _Reader(cluster)
+    own = reader.certificate()
+    if reader.problems:
+        raise PreflightError(
+            "nothing was changed:", reader.problems, next_step="fix it and run the command again"
+        )
+    return own
 
 
 def top_level(cluster: Cluster, keys: Iterable[str]) -> tuple[dict[str, str], list[str]]:
@@ -148,6 +161,16 @@ class _Reader:
             except ValueError as error:
                 self.problems.append(f"{self._cluster.secret_places['env_file']}: env_file: {error}")
         return {name: value for name, value in variables.items() if env_files.is_passed(name)}
+
+    def certificate(self) -> flower_certificate.OwnCertificate | None:
+        """Return the team's own certificate for Flower, if the inventory has one."""
+        cluster, key = self._cluster, flower_certificate.KEY
+        if cluster.flower_certificate and (pem := self.value(key, Origin(cluster.flower_certificate, key))):
+            try:
+                return flower_certificate.parse(pem, cluster.hosts)
+            except ValueError as error:
+                self.problems.append(f"{cluster.secret_places[key]}: {key}: {error}")
+        return None
 
     def value(self, name: str, declaration: str | Origin) -> str:
         """Return the value of a variable. Each secret is read once, even if several services use it."""

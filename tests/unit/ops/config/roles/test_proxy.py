@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import pytest
+
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.roles import proxy
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.ops.state.credentials.pki import Identity
 from clusterkit.runtime.monitor.quorum_members import members_down
+from tests.support.inputs import vaults
 from tests.unit.ops.config.roles.example import CLUSTER
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.unit.ops.conftest import Inventory
 
 PORTS = CLUSTER.ports.model_copy(update={"flower_backend": 5555, "metrics": 5557})
 
@@ -80,6 +91,29 @@ def test_proxies_only_the_endpoints_that_the_exporter_reads_to_the_brokers() -> 
 def test_forwards_only_the_queues_of_the_clusters_virtual_host() -> None:
     found = re.findall(r"location = (/api/queues\S*) \{\s+(.*)", proxy.configuration(CLUSTER, "h7", "shop"))
     assert found == [("/api/queues/shop", "proxy_pass https://brokers/api/queues/shop;")]
+
+
+def test_reads_the_teams_certificate_and_refuses_one_that_nginx_cannot_use(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    names = {"good": ("h1", "flower.example.org", "*.example.org"), "host": ("h1",)}
+    issued = vaults.certificates(tmp_path / "team", {key: Identity(names[key]) for key in names}).hosts
+    good, file = issued["good"], tmp_path / "own.pem"
+    inventory.settings(flower_certificate=f"flower_certificate: {{command: cat {file}}}")
+    cluster = inventory.load()
+    for pem, problem in (
+        (good.certificate, "its unencrypted private key"),
+        (good.certificate + issued["host"].key, "not that of the first certificate"),
+        (issued["host"].certificate + issued["host"].key, "not a host of the inventory"),
+    ):
+        file.write_text(pem)
+        for read in (app_environment.load, app_environment.certificate):
+            with pytest.raises(PreflightError, match=f"all.yml:.*flower_certificate: .*{problem}"):
+                read(cluster)
+    file.write_text(good.key + good.certificate)
+    own = app_environment.load(cluster).certificate
+    assert own
+    assert own.names == names["good"][1:]
 
 
 def test_an_ipv6_address_is_put_in_brackets() -> None:

@@ -6,7 +6,9 @@ const isInUse = () => !getSelection().isCollapsed || contents.querySelector(":ac
 const schedule = () => contents.dataset.live && setTimeout(update, contents.dataset.live * 1000);
 async function update() {
   if (!document.hidden && !isInUse()) {
-    const response = fetch(location.origin + location.pathname + location.search, {signal: AbortSignal.timeout(20000)});
+    // With JSON in this header, oauth2-proxy answers 401 after the session's end, and starts no login for each poll.
+    const headers = {Accept: "text/html, application/json"};
+    const response = fetch(location.origin + location.pathname + location.search, {headers, signal: AbortSignal.timeout(20000)});
     const html = await response.then((one) => one.text()).catch(() => "");
     const fresh = new DOMParser().parseFromString(html, "text/html").getElementById("contents");
     const focused = controls().indexOf(document.activeElement);
