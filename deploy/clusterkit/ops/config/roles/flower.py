@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common import resources
 from clusterkit.ops.config import cluster_files, sizes
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
 from clusterkit.ops.config.servers import CA_FILE, Servers
@@ -28,6 +30,14 @@ _CHECK_SYNTAX: Final = 'python3 -c "import ast, sys; ast.parse(open(sys.argv[1])
 
 def _port(cluster: Cluster) -> int:
     return cluster.ports.flower_backend if cluster.on_hosts else cluster.ports.flower
+
+
+def _guide() -> str:
+    """Return the guide to the pages in HTML, without the pictures and links, whose targets hosts lack."""
+    from markdown_it import MarkdownIt  # noqa: PLC0415 - most commands render nothing
+
+    text = (resources.DOCS / "howto" / "pages.md").read_text(encoding="utf-8")
+    return re.sub(r"<p><img [^>]*></p>|<img [^>]*>|</?a\b[^>]*>", "", MarkdownIt("js-default").render(text))
 
 
 def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str]) -> dict[str, dict[str, Any]]:
@@ -122,7 +132,8 @@ def services_in(
     settings: File = {"path": f"{directory}/flower.py", "content": content, "validate": _CHECK_SYNTAX}
     command = f"python -P {launcher['path']} flower --conf={settings['path']}"
     services.append(service("flower", command, launcher, retry, history, people, settings))
-    files = [own, retry, file, launcher, history, people, settings]
+    guide: File = {"path": f"{directory}/guide.html", "content": _guide()}
+    files = [own, retry, file, launcher, history, people, settings, guide]
     return service_set(
         cluster,
         "flower",

@@ -21,7 +21,9 @@ from clusterkit.runtime.contract import logins
 from clusterkit.runtime.monitor.flower import access, api, recording
 from clusterkit.runtime.monitor.flower.audit import AuditPage
 from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.flower.guide import GuidePage
 from clusterkit.runtime.monitor.flower.home import HomePage
+from clusterkit.runtime.monitor.flower.page import STARTED
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
 from clusterkit.runtime.monitor.flower.schedule import SchedulePage
 from clusterkit.runtime.monitor.flower.site import Site
@@ -31,6 +33,8 @@ from clusterkit.runtime.monitor.flower.tasks import TasksPage
 from clusterkit.runtime.monitor.flower.workers import WorkerPage, WorkersPage
 
 if TYPE_CHECKING:
+    from tornado.routing import URLSpec
+
     from clusterkit.runtime.monitor.flower.page import Page
 
 logger = logging.getLogger(__name__)
@@ -46,6 +50,7 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     TaskPage,
     StackPage,
     AuditPage,
+    GuidePage,
 )
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
@@ -61,7 +66,11 @@ _TABS: Final = "".join(
 )
 #: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
 _EDITS: Final = (
-    ("base.html", "</head>", "{% block head %}{% end %}</head>"),
+    (
+        "base.html",
+        "</head>",
+        f'{{% block head %}}{{% end %}}<link rel="stylesheet" href="/kit/kit.css?v={STARTED}"></head>',
+    ),
     ("base.html", "<main .*?>", r'\g<0>{% block banner %}{% include "banner.html" %}{% end %}'),
     # The kit's pages leave out these scripts, which would look for Flower's tables at the same URLs.
     (
@@ -71,6 +80,7 @@ _EDITS: Final = (
     ),
     ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
     ("navbar.html", "(?=<li )", _LINK.replace("NAME", HomePage.name).replace("TAB", "Overview")),
+    ("navbar.html", r'"https://flower.readthedocs.io/"([^>]*)Flower documentation', r'"/guide"\1Guide'),
     ("navbar.html", "</ul>", f"{_TABS}</ul>"),
     ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
 )
@@ -93,14 +103,14 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
         if not matches:
             logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
-    site, folder = Site(retry_file, broker_api, broker_ca), Path(retry_file).parent
-    site.recorder = recording.start(folder / "history.json")
+    site = Site(retry_file, broker_api, broker_ca)
+    site.recorder = recording.start(site.folder / "history.json")
     site.recorder.cluster = site
-    known = logins.Logins(**json.loads((folder / logins.FILE).read_bytes()))
+    known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
 
 
-def routes(site: Site) -> list[web.URLSpec]:
+def routes(site: Site) -> list[URLSpec]:
     """Return the kit's routes, followed by those of Flower that they do not replace."""
     replaced = {page.name for page in _PAGES}
     listed = [

@@ -17,6 +17,8 @@ from clusterkit.runtime.contract.logins import PROXY_HEADER
 from clusterkit.runtime.monitor.flower.page import Page
 
 if TYPE_CHECKING:
+    from tornado.routing import URLSpec
+
     from clusterkit.runtime.contract.logins import Logins
     from clusterkit.runtime.monitor.flower.site import Site
 
@@ -83,7 +85,7 @@ class _Gate(web.RequestHandler):
             asyncio.get_running_loop().run_in_executor(None, self.gate_site.audit, *entry)
 
 
-def guarded(route: web.URLSpec, logins: Logins, site: Site) -> web.URLSpec:
+def guarded(route: URLSpec, logins: Logins, site: Site) -> URLSpec:
     """Return ``route`` with a handler that requires a login, and lets a viewer only read."""
     own = route.handler_class
     handler = type(own.__name__, (_Gate, own), {"gate_logins": logins, "gate_site": site})

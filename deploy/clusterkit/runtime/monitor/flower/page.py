@@ -34,7 +34,7 @@ _MAX_CONFIRMED: Final = 100
 #: The exit code of a command whose change a worker node has not confirmed.
 _UNHEALTHY: Final = 7
 #: Makes browsers load the style sheet and the script again after an upgrade.
-_STARTED: Final = int(time.time())
+STARTED: Final = int(time.time())
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class Page(BaseHandler):
         return {
             **super().get_template_namespace(),
             "may_act": self.may_act,
-            "asset": lambda name: f"{self.reverse_url('kit', name)}?v={_STARTED}",
+            "asset": lambda name: f"{self.reverse_url('kit', name)}?v={STARTED}",
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "text": readable,
             "is_live": self.is_live,

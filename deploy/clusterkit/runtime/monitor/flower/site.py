@@ -11,6 +11,7 @@ import threading
 import time
 import uuid
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
@@ -50,6 +51,7 @@ class Site:
 
     def __init__(self, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
         self.file, self.admin_file = map(ClusterFile.load, (os.environ[CONFIG_VARIABLE], retry_file))
+        self.folder = Path(retry_file).parent
         self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)

@@ -26,3 +26,12 @@ schedule();
 document.getElementById("select-all")?.addEventListener("change", ({target}) => {
   for (const box of contents.querySelectorAll("input[form=selected]")) box.checked = target.checked;
 });
+// "/" focuses the page's search, or else that of the Tasks page.
+const focusSearch = () => document.querySelector("input[type=search]")?.select();
+addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.target.matches("input:not([type=checkbox]), select, textarea")) return;
+  event.preventDefault();
+  if (document.querySelector("input[type=search]")) focusSearch();
+  else location.assign("/tasks#search");
+});
+if (location.hash === "#search") addEventListener("load", focusSearch);
