@@ -31,7 +31,7 @@ def step(_previous: Any = None, *, name: str, fails: bool = False) -> None:
         raise ValueError(name)
 
 
-class Handled(Task):  # type: ignore[misc]
+class Handled(Task):
     """A task whose handler outlasts the soft time limit."""
 
     def before_start(self, task_id: str, *_: Any) -> None:
