@@ -140,6 +140,26 @@ PATCHES: Final = (
         evidence=("celery/celery#3979",),
     ),
     Patch(
+        "app.nesting:patch_nesting",
+        fixes="If a chord's body ends in a group, as in a chain of three groups, the next step runs once for"
+        " each member, and a task that is replaced by that chord never finishes. The results of a group"
+        " inside a group can arrive in reverse order. A chord can wait forever for a chord in its header.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER,
+        requires=(
+            "celery.canvas:_chain.prepare_steps(self, args, kwargs, tasks)",
+            "celery.canvas:group._freeze_unroll(self, new_tasks)",
+            "celery.canvas:chord.run(self, header, body)",
+            "celery.app.task:Task.replace(self, sig)",
+            *(() if NEEDS_BACKPORTS else ("celery.canvas:_clear_chord_option(sig)",)),
+        ),
+        test="test_a_workflow_that_stock_celery_gets_wrong",
+        evidence=(
+            "findings/celery-repeats-the-third-group-of-a-chain.sh",
+            "findings/celery-reverses-the-results-of-a-nested-group.sh",
+        ),
+    ),
+    Patch(
         "results.result_consumer:patch_group_waits",
         fixes="A wait for a chord reads the state of each unfinished header task with a command of its own,"
         " again and again. A wait for a group sleeps after each result.",

@@ -19,6 +19,7 @@ def _send_members(
     self: group, tasks: Any, producer: Any = None, app: Any = None, *args: Any, **options: Any
 ) -> Any:
     app = app or self.app
+    options.pop("group_index", None)  # of a replaced task; Celery 5.5 would give it to every member
     marked = ignored_results.mark_members(tasks, ignore_result=options.pop("ignore_result", None))
 
     def apply(members: Any, producer: Any) -> Any:

@@ -17,8 +17,10 @@ from celery.utils.log import get_logger
 from kombu import serialization
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
+from kombu.utils.functional import maybe_list
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
 from clusterkit.runtime.contract import parameters, stored_results
@@ -43,27 +45,19 @@ _RECOUNT: Final = "clusterkit_recount"
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
 
 
-def _final_tasks(signature: Any) -> Iterator[Any]:
-    if isinstance(signature, group):
-        for task in signature.tasks:
-            yield from _final_tasks(maybe_signature(task))
-    elif isinstance(signature, Chain):
-        yield from _final_tasks(maybe_signature(signature.tasks[-1]))
-    elif isinstance(signature, chord):
-        yield from _final_tasks(signature.body)
-    else:
-        yield signature
-
-
 def _errbacks(body: Any) -> Any:
     """Return the error callbacks of a chord's ``body``. Celery overlooks those inside a chain or chord."""
     if errbacks := body.options.get("link_error"):
         return errbacks
-    if isinstance(body, Chain) and body.tasks:
-        return _errbacks(maybe_signature(body.tasks[0]))
-    if isinstance(body, chord):
-        return _errbacks(maybe_signature(body.body))
-    return []
+    if not isinstance(body, Chain | chord):
+        return []
+    inner = [body.body] if isinstance(body, chord) else [*body.tasks[:1]]
+    collected: list[Any] = []
+    for part in map(maybe_signature, inner):
+        if isinstance(part, group):
+            inner.extend(part.tasks)
+        collected += [errback for errback in maybe_list(_errbacks(part)) if errback not in collected]
+    return collected
 
 
 class ChordBackend(ReplicatedBackend):
@@ -79,11 +73,11 @@ class ChordBackend(ReplicatedBackend):
         For a nested chord, also remove the error callbacks that Celery copies from the enclosing chord. They
         would otherwise run twice, because a failure of the nested chord also fails the enclosing chord.
         """
-        for part in _final_tasks(body):
+        for part in final_tasks(body):
             outer = maybe_signature(part.options.get("chord"))
             if outer and (callbacks := part.options.get("link_error")):
                 others = [
-                    errback for end in _final_tasks(outer) for errback in end.options.get("link_error") or ()
+                    errback for end in final_tasks(outer) for errback in end.options.get("link_error") or ()
                 ]
                 part.options["link_error"] = without_errbacks(callbacks, others)
         group_id = header_result_args[0]
