@@ -23,6 +23,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
+from clusterkit.runtime.compat.versions import NEEDS_BACKPORTS
 from clusterkit.runtime.contract import parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
@@ -232,8 +233,10 @@ class ChordBackend(ReplicatedBackend):
         try:
             if (nested := self.restore_group(whole.group_id)) is not None:  # the header contains groups
                 nested.on_ready()
+                # Celery 5.5 and 5.6 can save an id that gets no result. `join_native` would give None for it.
+                join = nested.join if NEEDS_BACKPORTS else nested.join_native
                 with allow_join_result():
-                    results = nested.join_native(timeout=self.app.conf.result_chord_join_timeout)
+                    results = join(timeout=self.app.conf.result_chord_join_timeout)
             else:
                 results = [self.value_of_outcome(outcome) for outcome in outcomes]
             step = "Callback"
