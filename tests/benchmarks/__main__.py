@@ -19,7 +19,7 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.util.suggest import did_you_mean
-from tests.benchmarks import history, machine, replicas, report, scene, sizing, startup
+from tests.benchmarks import commands, history, machine, replicas, report, scene, sizing, startup
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
@@ -54,7 +54,7 @@ WORKLOADS = {
     )
 }
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
-SEPARATE = (everyday.NAME, startup.NAME, history.NAME)
+SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
 PAGE = ROOT / "docs" / "benchmarks.md"
@@ -76,6 +76,8 @@ def main() -> None:
             run_startup(options, console, errors)
         elif names == [history.NAME]:
             run_history(options, console, errors)
+        elif names == [commands.NAME]:
+            run_commands(options, console)
         elif names == [soak.NAME]:
             run_soak(options, console, errors)
         elif names == [replicas.NAME]:
@@ -117,13 +119,17 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     if ((options.work or options.no_stock) and separate != everyday.NAME) or (
         options.against and not separate
     ):
-        parser.error("WORK, NOSTOCK and AGAINST need BENCH=everyday; startup and history take AGAINST too")
+        parser.error(
+            "WORK, NOSTOCK and AGAINST need BENCH=everyday; startup, history and commands take AGAINST too"
+        )
     if options.against:
         options.against = options.against.resolve()
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
             parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
     if options.repeats is None:
-        options.repeats = 1 if separate else 3 if options.bench == [replicas.NAME] else 5
+        options.repeats = (
+            1 if separate not in {"", commands.NAME} else 3 if options.bench == [replicas.NAME] else 5
+        )
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
@@ -225,6 +231,18 @@ def run_history(options: argparse.Namespace, console: Console, errors: Console) 
         console.print_json(data=[{"bench": history.NAME, "machine": there, "results": results}])
     else:
         console.out(history.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+
+
+def run_commands(options: argparse.Namespace, console: Console) -> None:
+    """Measure short commands, and print their table."""
+    there = machine.hardware(ROOT)
+    if options.against:
+        there["other checkout"] = machine.hardware(options.against)["kit"]
+    results = commands.measure(options.against, 1 if options.quick else options.repeats, options.port_base)
+    if options.json:
+        console.print_json(data=[{"bench": commands.NAME, "machine": there, "results": results}])
+    else:
+        console.out(commands.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
 
 
 def run_soak(options: argparse.Namespace, console: Console, errors: Console) -> None:
