@@ -219,9 +219,9 @@ def _inventory() -> str:
 
 def _table(model: type[BaseModel]) -> str:
     rows = ["| key | default | meaning |", "| --- | --- | --- |"]
+    texts = schema.descriptions(model)
     rows += [
-        f"| `{name}` | {_default(model, name)} | {_one_line(field.description)} |"
-        for name, field in model.model_fields.items()
+        f"| `{name}` | {_default(model, name)} | {_one_line(texts[name])} |" for name in model.model_fields
     ]
     return "\n".join(rows)
 

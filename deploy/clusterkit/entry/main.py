@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from functools import cache
@@ -30,6 +31,24 @@ def parser() -> Any:
     return typer.main.get_command(app)
 
 
+def _only_named(group: typer.Typer, words: list[str]) -> typer.Typer:
+    """Return a copy of ``group`` in which a command that is not in ``words`` has only its name and help.
+
+    Typer evaluates the annotations of every command before it parses, which takes a third of the start-up.
+    """
+    group = copy.copy(group)
+    group.registered_groups = [copy.copy(inner) for inner in group.registered_groups]
+    group.registered_commands = [copy.copy(command) for command in group.registered_commands]
+    for inner in group.registered_groups:
+        inner.typer_instance = inner.typer_instance and _only_named(inner.typer_instance, words)
+    for command in group.registered_commands:
+        function: Any = command.callback
+        command.name = command.name or typer.main.get_command_name(function.__name__)
+        if command.name not in words:
+            command.help, command.callback = command.help or function.__doc__, lambda: None
+    return group
+
+
 #: Removed commands. Each fails with the name of its successor.
 _REPLACED = {
     **dict.fromkeys(
@@ -51,7 +70,9 @@ def main() -> NoReturn:
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     try:
         _refuse_replaced(sys.argv[1:])
-        parser()(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
+        # Shell completion passes its words in the environment, and no arguments.
+        root = typer.main.get_command(_only_named(app, sys.argv)) if sys.argv[1:] else parser()
+        root(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
     except ClusterkitError as error:
         for cluster in options.loaded:
             error.next_step = options.advice(cluster, error.next_step)

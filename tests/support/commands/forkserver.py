@@ -32,7 +32,8 @@ from clusterkit.ops.common.resources import prepare_for_ansible
 _PRELOADED = {
     "command": """clusterkit.entry.main ansible_runner celery.app.amqp celery.app.control celery.app.task
         celery.backends.redis cryptography.x509 httpcore httpx jinja2 kombu.transport.pyamqp
-        redis rich.live""",
+        redis rich.live clusterkit.ops.inventory.loader clusterkit.ops.remote.reachability
+        clusterkit.ops.state.lock clusterkit.ops.state.records.drain_marks""",
     "playbook": "ansible.cli.playbook",
     # Only the standard library: a module brings its own copy of Ansible's.
     "module": """argparse base64 concurrent.futures.thread configparser ctypes dataclasses datetime grp
@@ -79,7 +80,6 @@ def _preload(program: str) -> None:
     for name in _PRELOADED[program].split():
         importlib.import_module(name)
     if program == "command":
-        sys.modules["clusterkit.entry.main"].parser()
         sys.modules["clusterkit.ops.state.credentials.vault"].Vault(typed="imports Ansible").encrypt(b"")
     elif program == "playbook":
         loader = vars(sys.modules["ansible.plugins.loader"])

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.extras.compare.workloads import Selection  # noqa: TC001 - typer reads the annotation at run time
+from clusterkit.extras.compare import Selection  # noqa: TC001 - typer reads the annotation at run time
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ROOT, Json, OwnClusterName, load
 from clusterkit.ops.common import resources

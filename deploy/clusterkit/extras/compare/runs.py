@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.extras.compare import Selection
     from clusterkit.extras.compare.measurements import Compared
-    from clusterkit.extras.compare.workloads import Selection, Work
+    from clusterkit.extras.compare.workloads import Work
     from clusterkit.ops.inventory.model import Cluster
 
 #: The app that a comparison cluster must run.

@@ -11,7 +11,6 @@ from typing import Any, Final, Literal
 from clusterkit.extras.comparison import calls as comparison
 from clusterkit.runtime.errors import BadInputError
 
-Selection = Literal["cpu", "io", "all"]
 Limit = Literal["cpu", "io", "own"]
 
 #: The count of numbers that one call tests for primality, and the first number.

@@ -7,10 +7,11 @@ import zlib
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.inventory.model import GROUPS, Group
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from clusterkit.ops.inventory.model import Group
 
 DEFAULT_HOSTS: Final = 7
 #: Fits in a /24 subnet, and is more than one machine can run.
@@ -98,8 +99,7 @@ def _workers(names: list[str], majority: list[str], monitor: str) -> list[str]:
 
 def groups_of(host: str, count: int) -> list[Group]:
     """Return the inventory groups of ``host`` in a lab (test cluster) of ``count`` hosts."""
-    groups = layout(count)
-    return [group for group in GROUPS if host in groups[group]]
+    return [group for group, hosts in layout(count).items() if host in hosts]
 
 
 def moved(before: int, now: int) -> list[str]:
@@ -180,7 +180,7 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
         hosts="\n".join(f"    {host}: {{ansible_host: {ip}}}" for host, ip in addresses.items()),
         groups="\n".join(
             f"    {group}: {{hosts: {{{', '.join(f'{host}: {{}}' for host in groups[group])}}}}}"
-            for group in GROUPS
+            for group in groups
         ),
     )
 

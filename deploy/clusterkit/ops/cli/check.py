@@ -12,7 +12,7 @@ from clusterkit.ops.cli.console import print_json, print_line, print_warnings, s
 from clusterkit.ops.cli.options import ClusterName, Json  # noqa: TC001 - typer reads the annotations
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory import loader, project_root
+from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.util.plurals import counted
 
@@ -41,6 +41,7 @@ def check(
       clusterkit check --cluster production --static --strict   # in CI
       clusterkit check --json | jq -r '.findings[].id'
     """
+    from clusterkit.ops.inventory import loader
     from clusterkit.ops.operations.deploy import check
     from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE
 

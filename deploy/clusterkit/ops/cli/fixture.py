@@ -11,7 +11,6 @@ import typer
 
 from clusterkit.ops.cli.console import stderr
 from clusterkit.ops.cli.options import ROOT, OwnClusterName
-from clusterkit.ops.inventory import loader
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import BadInputError
 
@@ -24,6 +23,7 @@ def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None
     runs until the plugin writes another line or closes standard input.
     """
     from clusterkit.ops.fixtures import containers, local
+    from clusterkit.ops.inventory import loader
 
     request = json.loads(sys.stdin.readline())
     if request["version"] != __version__:

@@ -11,7 +11,6 @@ import typer
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.ops.state.credentials import keystore
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.logins import PROXY
 
@@ -35,7 +34,7 @@ def flower(
     """
     from clusterkit.ops.config import addresses, servers, urls
     from clusterkit.ops.remote import page_proxy, reachability
-    from clusterkit.ops.state.credentials import secrets
+    from clusterkit.ops.state.credentials import keystore, secrets
 
     loaded = load_deployed(cluster, containers=True, connects=False)
     passwords = secrets.saved_flower_passwords(loaded) if show_passwords else {}

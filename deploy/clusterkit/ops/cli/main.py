@@ -58,8 +58,7 @@ from clusterkit.ops.cli.tasks import failed, queue, schedule, task
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.inventory.loader import VAULT_FILE
-from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.inventory.project_root import VAULT_FILE
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
@@ -479,6 +478,7 @@ def destroy(
       clusterkit cluster destroy --yes
     """
     from clusterkit.ops.operations.deploy import down
+    from clusterkit.ops.state.credentials import keystore
 
     loaded = load(cluster)
     if not yes:

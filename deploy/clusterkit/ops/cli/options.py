@@ -9,12 +9,7 @@ import typer
 
 from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.inventory import loader, project_root
-from clusterkit.ops.remote import reachability
-from clusterkit.ops.state import identity
-from clusterkit.ops.state.credentials import keystore
-from clusterkit.ops.state.records import drain_marks
-from clusterkit.ops.state.sharing import shared
+from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.errors import (
     BadInputError,
     NoClusterError,
@@ -47,6 +42,8 @@ _GROUPS_WITH_CLUSTER = (
 
 
 def _complete(incomplete: str) -> list[str]:
+    from clusterkit.ops.inventory import loader
+
     return [name for name in loader.clusters(ROOT) if name.startswith(incomplete)]
 
 
@@ -102,6 +99,13 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
 
     If ``secrets`` is true, update this machine's connection settings from the vault file and the hosts.
     """
+    from clusterkit.ops.inventory import loader
+    from clusterkit.ops.remote import reachability
+    from clusterkit.ops.state import identity
+    from clusterkit.ops.state.credentials import keystore
+    from clusterkit.ops.state.records import drain_marks
+    from clusterkit.ops.state.sharing import shared
+
     project_root.check_owns(ROOT, name)
     cluster = loader.load(name, ROOT)
     loaded[:] = [cluster]
@@ -149,6 +153,9 @@ def load_deployed(name: str, *, containers: bool = False, connects: bool = True)
     ``connects`` means that the caller will connect to the broker or result store. In that case, raise
     `PreflightError` if neither a route nor SSH leads there. ``containers`` allows a Docker Compose cluster.
     """
+    from clusterkit.ops.remote import reachability
+    from clusterkit.ops.state.credentials import keystore
+
     cluster = load(name, containers=containers)
     if not keystore.has_secrets(cluster):
         there = (

@@ -9,9 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from clusterkit.ops.state import lock
-from clusterkit.ops.state.sharing import shared
-
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -27,6 +24,9 @@ def locking(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*arguments: Any, wait: bool = False, **options: Any) -> None:
+        from clusterkit.ops.state import lock
+        from clusterkit.ops.state.sharing import shared
+
         with lock.waiting(enabled=wait):
             while True:
                 with contextlib.suppress(shared.OutdatedError):

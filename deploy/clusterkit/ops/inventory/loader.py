@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import host_groups, omitted, paths, rules
+from clusterkit.ops.inventory import host_groups, omitted, paths, project_root, rules
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
@@ -36,7 +36,7 @@ HOSTS_FILE: Final = "hosts.yml"
 #: Values of the app's secrets (`{file: secrets.yml}`). `ansible.cfg` makes Ansible ignore this file.
 SECRETS_FILE: Final = "secrets.yml"
 #: The encrypted passwords and CA of a cluster. Ansible ignores this file too.
-VAULT_FILE: Final = "vault.yml"
+VAULT_FILE: Final = project_root.VAULT_FILE
 #: In the state directory: the changes made by `worker scale` (`state.scale_marks`).
 SCALE_FILE: Final = "scale.json"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")

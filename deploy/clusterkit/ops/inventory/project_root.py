@@ -14,6 +14,8 @@ from clusterkit.runtime.errors import BadInputError
 CLUSTERS: Final = Path("deploy", "clusters")
 #: The settings that `clusterkit init` writes for all of a project's clusters.
 SHARED_SETTINGS: Final = CLUSTERS / "shared.yml"
+#: The file that `submit` looks for in an inventory, before it imports the models.
+VAULT_FILE: Final = "vault.yml"
 
 
 def find() -> Path:

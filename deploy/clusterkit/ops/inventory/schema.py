@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from pydantic.json_schema import GenerateJsonSchema
@@ -10,7 +13,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from clusterkit.ops.inventory.host_groups import ADDRESS_VARIABLE
 from clusterkit.ops.inventory.model import GROUPS, Settings
 from clusterkit.ops.inventory.model.fields import PYTHONS
-from clusterkit.ops.inventory.strict import none_as_empty
+from clusterkit.ops.inventory.strict import Model, none_as_empty
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,7 +31,28 @@ def documents(folder: Path) -> dict[Path, str]:
     }
 
 
+def descriptions(model: type) -> dict[str, str]:
+    """Return the docstring of each field of ``model``, including inherited fields.
+
+    Pydantic's `use_attribute_docstrings` would parse the source in every command, on import.
+    """
+    texts = {}
+    for base in reversed(model.__mro__[: model.__mro__.index(Model)]):
+        definition: Any = ast.parse(inspect.getsource(base)).body[0]
+        for pair in pairwise(definition.body):
+            match pair:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                    texts[name] = inspect.cleandoc(text)
+    return texts
+
+
 class _Generator(GenerateJsonSchema):
+    def model_schema(self, schema: Any) -> dict[str, Any]:
+        generated, texts = super().model_schema(schema), descriptions(schema["cls"])
+        for name in generated.get("properties", {}).keys() & texts.keys():
+            generated["properties"][name]["description"] = texts[name]
+        return generated
+
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002 - a title would repeat the key
         return False
 

@@ -16,6 +16,8 @@ SCAN_COUNT: Final = 10_000
 
 #: The sorted set of revoked task ids.
 REVOKED: Final = "clusterkit:revoked"
+#: Seconds in which a node reports that it runs a revoked task, unless a task blocks its main process.
+REPORT_WINDOW: Final = 60.0
 #: The number of actions on Flower's pages that stay in the result store once they are in the audit log.
 AUDIT_KEPT: Final = 1_000
 #: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.

@@ -11,8 +11,7 @@ from celery import states
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
-from clusterkit.runtime.monitor import task_ids, workflow_steps
-from clusterkit.runtime.monitor.history import results
+from clusterkit.runtime.monitor import task_ids
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
 
 if TYPE_CHECKING:
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.contract.task_listing import Description, ListedTask, ShownAttempt, Step
+    from clusterkit.runtime.monitor.history import results
     from clusterkit.runtime.monitor.history.queries import History
 
 _MAX_CHILDREN: Final = 10
@@ -113,6 +113,10 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         redis.exceptions.RedisError: the result store does not answer.
         HistoryError: the history cannot be read.
     """
+    # Imported late, because they import most of Celery, which `task search` does not need.
+    from clusterkit.runtime.monitor import workflow_steps  # noqa: PLC0415
+    from clusterkit.runtime.monitor.history import results  # noqa: PLC0415
+
     task = (history.task(task_id) if history else None) or Task(task_id)
     steps = workflow_steps.around(history, store, task) if history else []
     if steps and not task.updated:

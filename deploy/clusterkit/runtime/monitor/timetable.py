@@ -13,8 +13,6 @@ import uuid
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from redis.exceptions import RedisError
-
 from clusterkit.runtime.contract.schedule_keys import ANSWER, LOCK, REPORT, REQUESTS
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -62,6 +60,8 @@ def run(store: Any, name: str, timeout: float = TIMEOUT) -> str:
     Raises:
         ClusterkitError: nothing was sent, or the message says that this is unknown.
     """
+    from redis.exceptions import RedisError  # noqa: PLC0415 - `task search` needs only `relative`
+
     check = "check clusterkit cluster status, and the scheduler's log"
     if not store.exists(LOCK):
         raise ClusterkitError(f"no scheduler is active, so {name!r} was not sent", next_step=check)

@@ -84,15 +84,6 @@ def test_keeps_working_when_stderr_is_closed() -> None:
     assert (done.returncode, done.stdout) == (0, "done\n")
 
 
-def test_startup_does_not_import_heavy_packages() -> None:
-    code = (
-        "import sys, clusterkit.entry.make;"
-        " print({'ansible', 'celery', 'cryptography', 'httpx', 'redis'} & set(sys.modules))"
-    )
-    done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
-    assert done.stdout == "set()\n"
-
-
 def test_a_release_starts_without_importing_celery_or_redis() -> None:
     code = (
         "import sys, clusterkit.ops.operations.release.rollout; print({'celery', 'redis'} & set(sys.modules))"

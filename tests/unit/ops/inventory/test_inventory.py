@@ -15,6 +15,7 @@ from pydantic import BaseModel, ValidationError
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.loader import clusters, load
 from clusterkit.ops.inventory.model import AutoConcurrency, Cluster, Host, Ports, QueueSettings, WorkerNode
+from clusterkit.ops.inventory.schema import descriptions
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
@@ -321,8 +322,7 @@ def test_every_field_is_described() -> None:
     assert not [
         f"{model.__name__}.{name}"
         for model in models
-        for name, field in model.model_fields.items()
-        if not field.description
+        for name in model.model_fields.keys() - descriptions(model).keys()
     ]
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.ops.state.records.takeover import GUIDE
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 
@@ -22,6 +21,7 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
       clusterkit cluster takeover --cluster production
     """
     from clusterkit.ops.operations.recovery import takeover as operation
+    from clusterkit.ops.state.records.takeover import GUIDE
 
     loaded = load(cluster, secrets=False)
     operation.check(loaded)

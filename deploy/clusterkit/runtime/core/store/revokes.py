@@ -11,6 +11,7 @@ from celery.exceptions import TaskRevokedError
 from celery.utils.functional import maybe_list
 
 from clusterkit.runtime.contract import store_keys
+from clusterkit.runtime.contract.store_keys import REPORT_WINDOW
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -26,8 +27,6 @@ BATCH: Final = 1_000
 RUNS, ABORT = "runs:", "abort:"
 #: Prefix for an entry that is kept longer. Its score is that much later.
 _LONG: Final = "long:"
-#: Seconds in which a node reports that it runs a revoked task, unless a task blocks its main process.
-REPORT_WINDOW: Final = 60.0
 
 
 def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:

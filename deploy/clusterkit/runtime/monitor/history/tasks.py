@@ -15,7 +15,7 @@ from celery import states
 from clusterkit.runtime.contract.attempts import FINAL, LONGEST_NAME, RETURNING, Attempt, Link, State
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.queues import DELAY_LEVELS
-from clusterkit.runtime.core.store.revokes import REPORT_WINDOW
+from clusterkit.runtime.contract.store_keys import REPORT_WINDOW
 
 if TYPE_CHECKING:
     from clusterkit.runtime.monitor.history.events import Call, Delivery, Sent

@@ -1,0 +1,61 @@
+"""A command imports and builds only what it needs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+from typer.testing import CliRunner
+
+from clusterkit.entry import main
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_MODELS = "clusterkit.ops.inventory.model"
+_SLOW = {_MODELS, "ansible", "celery.app", "cryptography", "httpx", "pydantic", "redis", "urllib.request"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "needed"),
+    [
+        ("--help", 0, set()),
+        ("cluster up --help", 0, {"pydantic"}),  # Typer converts values with it
+        ("submit add", 13, {"celery.app", "cryptography", "pydantic", "redis", "urllib.request"}),
+        ("task search", 13, {_MODELS, "httpx", "pydantic", "urllib.request"}),
+    ],
+)
+def test_imports_only_the_slow_packages_that_it_needs(
+    tmp_path: Path, arguments: str, code: int, needed: set[str]
+) -> None:
+    (tmp_path / "deploy" / "clusters").mkdir(parents=True)
+    command = [sys.executable, "-X", "importtime", "-m", "clusterkit", *arguments.split()]
+    environment = os.environ | {"CLUSTER": "nowhere"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert (done.returncode, "typer" in imported) == (code, True)
+    assert imported & _SLOW <= needed
+
+
+@pytest.mark.parametrize(
+    "words", ["", "cluster", "cluster up", "cluster import", "task", "task list", "submit"]
+)
+def test_help_is_the_same_without_the_options_of_other_commands(words: str) -> None:
+    arguments = [*words.split(), "--help"]
+    reduced = CliRunner().invoke(main._only_named(main.app, arguments), arguments)
+    assert (reduced.exit_code, reduced.output) == (0, CliRunner().invoke(main.app, arguments).output)
+
+
+def test_completes_the_options_of_a_command() -> None:
+    request = {
+        "_CLUSTERKIT_COMPLETE": "complete_bash",
+        "COMP_WORDS": "clusterkit submit --q",
+        "COMP_CWORD": "2",
+    }
+    answer = subprocess.check_output(
+        [sys.executable, "-m", "clusterkit"], env=os.environ | request, text=True
+    )
+    assert answer == "--queue\n"
