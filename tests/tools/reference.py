@@ -67,6 +67,8 @@ _CLI = """\
 Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
 option and gives examples. See also [exit codes](exit-codes.md).
 
+`clusterkit up`, `clusterkit status` and `clusterkit logs` are short for `clusterkit cluster up` and so on.
+
 Arguments in brackets are optional, and so are options unless they follow the command.
 
 | command | purpose | options |

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from clusterkit.entry import make
 from clusterkit.ops.cli.console import print_json
+from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.inventory import schema
 from clusterkit.ops.inventory.model import Settings
 from clusterkit.runtime import __version__
@@ -78,6 +79,7 @@ def _is_provisional(name: str) -> bool:
 
 
 def _commands() -> Entries:
+    yield from ((f"command {name}", []) for name in SHORT)
     for target, command in make.targets().items():
         name = target.replace("-", " ", 1)
         yield f"command {name}", []

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import typer
 
 from clusterkit.extras.cli import compare, drills, importing, lab
-from clusterkit.ops.cli import options
+from clusterkit.ops.cli import headings, options
 from clusterkit.ops.cli.main import app, cluster_commands
 from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
@@ -68,6 +68,8 @@ def _refuse_replaced(arguments: list[str]) -> None:
 def main() -> NoReturn:
     """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
+    if sys.argv[1:2] and sys.argv[1] in headings.SHORT:
+        sys.argv.insert(1, "cluster")  # readers of the audit log look for the full name
     try:
         _refuse_replaced(sys.argv[1:])
         # Shell completion passes its words in the environment, and no arguments.

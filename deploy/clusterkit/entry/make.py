@@ -23,6 +23,7 @@ if __name__ == "__main__":
     start.tune_collector()
 
 from clusterkit.entry.main import main, parser
+from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.common.makeflags import BOOLEANS, command_line_variables
 from clusterkit.runtime.errors import BadInputError, report
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -77,7 +78,7 @@ class Variable:
 @cache
 def targets() -> dict[str, Any]:
     """Map each make target, such as `cluster-up`, to its Click command, in the order of the help text."""
-    return {"-".join(words): command for words, command in _commands(parser())}
+    return {"-".join(words): command for words, command in _commands(parser()) if words[0] not in SHORT}
 
 
 def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from typer.core import TyperGroup
+
+#: The commands of `clusterkit cluster` that also work without that word.
+SHORT: Final = ("up", "status", "logs")
 
 
 class _Headed(TyperGroup):
@@ -33,8 +36,7 @@ class Root(_Headed):
     """The group of `clusterkit`."""
 
     headings: ClassVar[dict[str, str]] = {
-        "Get started": "init, check, cluster up, dev, submit",
-        "Every day": "cluster status, cluster logs, cluster release, task show, failed list, flower",
+        "Get started": "init, check, up, status, logs, dev, submit, flower, failed list, cluster release",
         "Operate": "cluster, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",

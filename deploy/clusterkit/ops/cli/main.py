@@ -363,6 +363,9 @@ def restart(
         print_line(f"restarted {name}")
 
 
+app.command()(up)
+app.command("status")(show_status)
+app.command()(logs)
 cluster_commands.command()(release.release)
 cluster_commands.command()(release.rollback)
 cluster_commands.command()(release.releases)

@@ -30,7 +30,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("arguments", "code", "output"),
     [
         (("cluster", "upp"), 2, "upp"),
-        (("status",), 2, "Did you mean 'clusterkit cluster status' or "),
+        (("down",), 2, "Did you mean 'clusterkit cluster down' or "),
         (("undrain", "h1"), 2, "Did you mean 'clusterkit host undrain'?"),
         (("clustr",), 2, "Did you mean 'cluster'?"),
         (("app", "export", "billing", "out"), 2, "#several-apps"),
@@ -116,10 +116,10 @@ def test_help_lists_every_command_once(group: str) -> None:
     assert sorted(listed) == sorted(name for name, command in commands.items() if not command.hidden)
 
 
-def test_help_starts_with_the_first_steps_and_the_everyday_commands() -> None:
-    first, second, *_ = listed_in_help().items()
-    assert first == ("Get started", ["init", "check", "cluster up", "dev", "submit"])
-    assert (second[0], second[1][0]) == ("Every day", "cluster status")
+def test_help_starts_with_the_ten_commands_of_the_first_week() -> None:
+    first = listed_in_help()["Get started"]
+    assert next(iter(listed_in_help())) == "Get started"
+    assert (len(first), first[:5]) == (10, ["init", "check", "up", "status", "logs"])
     assert next(iter(listed_in_help("cluster").values()))[:2] == ["up", "status"]
 
 

@@ -59,3 +59,14 @@ def test_completes_the_options_of_a_command() -> None:
         [sys.executable, "-m", "clusterkit"], env=os.environ | request, text=True
     )
     assert answer == "--queue\n"
+
+
+@pytest.mark.parametrize("name", ["up", "status", "logs"])
+def test_a_short_command_runs_under_its_full_name(
+    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["clusterkit", name, "--cluster", "nowhere"])
+    with pytest.raises(SystemExit, match="13"):
+        main.main()
+    assert "nowhere" in capsys.readouterr().err
+    assert sys.argv[1:3] == ["cluster", name], "the audit log records these words"
