@@ -66,7 +66,7 @@ def check(
             "started": ", ".join(done.started),
             "not tried": ", ".join(done.untried),
             "found": f"{report.summary()}; see --all, {REFERENCE}" if report.findings else "nothing",
-            "every app": GENERAL,
+            "note": GENERAL,
             "docs": str(resources.DOCS) if resources.INSTALLED else "",
             "next": f"fix each error, then run {loaded.command('check')} again" if report.errors else step,
         }

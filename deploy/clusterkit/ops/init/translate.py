@@ -147,7 +147,8 @@ def _doubt(service: Service, command: Command, commands: list[tuple[Service, Com
         queues = {each.options.get("queues") for each in service.commands if each.name == "worker"}
         users = {user.name for user, each in commands if each.place == command.place and user.is_enabled}
         if len(queues) > 1 or len(users) > 1:
-            return f"a worker that {' or '.join(sorted(users))} may start, depending on a condition"
+            names = " or ".join(f"`{name}`" for name in sorted(users))
+            return f"a Celery worker behind a shell condition; cannot tell if the service {names} starts it"
     return ""
 
 

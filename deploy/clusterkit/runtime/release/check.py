@@ -67,7 +67,7 @@ def main() -> None:
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
         judged = _compatibility(file, node, app_manifest, previous)
         text = f"{judged.text(everything=options.all)}\n\n{judged.summary()}; see {REFERENCE}\n"
-        sys.stderr.write(f"{text.lstrip()}every app: {GENERAL}\n")
+        sys.stderr.write(f"{text.lstrip()}note: {GENERAL}\n")
         if previous["tasks"] and "signatures" not in previous:
             sys.stderr.write("warning: the tasks' parameters were not compared, as --previous lacks them\n")
         for warning in signatures.newly_named(previous.get("signatures"), app_manifest["signatures"]):

@@ -372,7 +372,7 @@ def test_omits_a_service_whose_profile_is_not_selected(tmp_path: Path) -> None:
 def test_omits_a_worker_that_depends_on_a_condition(tmp_path: Path, script: str) -> None:
     found = detect(project(tmp_path, "a: {command: ./run a}\nb: {command: ./run b}", run=script))
     assert (found.app, found.nodes()) == ("shop", [{"name": "default"}])
-    assert "a worker that a or b may start" in found.declared.omitted[0]
+    assert "cannot tell if the service `a` or `b` starts it" in found.declared.omitted[0]
 
 
 def test_names_what_depends_on_the_arguments_of_a_script(tmp_path: Path) -> None:
