@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.pauses import PREFIX, Pause
 from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState
-from clusterkit.runtime.core.store.connection import failing_if_full
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -27,6 +26,9 @@ def save(store: Redis, queue: str, who: str, reason: str) -> bool:
         BadInputError: ``reason`` is empty.
         ClusterUnreachableError: the result store is full.
     """
+    # Imported late, because a release imports this module, and needs neither Celery nor redis-py.
+    from clusterkit.runtime.core.store.connection import failing_if_full  # noqa: PLC0415
+
     if not reason.strip():
         raise BadInputError(
             "the reason is empty",
