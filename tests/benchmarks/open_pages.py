@@ -41,7 +41,7 @@ def measure(cluster: LocalCluster, web: httpx.Client, tasks: int) -> None:
     app = cluster.producer()
     failed = app.send_task("tasks.probes.fail")
     failed.get(timeout=WAIT_TIMEOUT, propagate=False)
-    tabs = ["queues", "schedule", "failures", f"task/{failed.id}"] * 3
+    tabs = ["queues", "schedule", "tasks?state=failed", f"task/{failed.id}"] * 3
     alternating = [[], tabs, tabs, []]
 
     pause.pause(cluster.model, "default", "or the workers keep up with the producer", _say)

@@ -1,20 +1,21 @@
-"""Time the kit's pages in Flower beside the Failures page of an earlier commit, which read the whole queue.
+"""Time the first view of the failed tasks, grouped by error, beside the Failures page of 1.0.0rc2.
 
-    .venv/bin/python -m tests.benchmarks.pages
+    .venv/bin/python -m tests.benchmarks.pages --against ../rc2 [--failures 60000] [--repeats 3]
 
-This deploys a local cluster, with 10,000 failed tasks and a backlog of 100,000, and destroys it at the end.
+This deploys a local cluster, and destroys it at the end. Each view is the first of a newly started Flower.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import statistics
 import subprocess
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 import httpx
@@ -23,99 +24,99 @@ from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.queries import Filter, History
+from clusterkit.runtime.monitor.history.writer import Writer
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
-from tests.support.harness import PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
-from tests.support.servers.ports import free_ports
+from tests.support.harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from tests.support.inputs.task_events import run
 
-_BEFORE, _FAILURES, _BACKLOG, _ROUNDS = "a9dcd34a", 10_000, 100_000, 5
+_ERRORS = ("KeyError", "TimeoutError", "ValueError", "OSError", "RuntimeError")
+_BATCH = 1_000
 _say = Console().out
 
 
-def fill(cluster: LocalCluster) -> str:
-    """Fail one task, and copy its record with other ids and tracebacks. Return the task's id."""
-    app = cluster.producer()
-    task_id: str = app.send_task("tasks.probes.fail", ["no stock"]).id
+def fill(cluster: LocalCluster, total: int) -> None:
+    """Fail one task, and copy it with other ids and errors into the queue and into the history."""
+    task_id = cluster.producer().send_task("tasks.probes.fail", ["no stock"]).id
+    path = cluster.home / "flower/state" / schema.FILE
+    eventually(lambda: History(path).kept(Filter()), what="the history has the failure")
     eventually(lambda: cluster.waiting(FAILED), what="the task has failed")
     (failed,) = dead_letters.show(cluster.model, Selection((task_id,), source=FAILURES), print)
-    with transport.connected(cluster.model) as connection:
-        for number in range(1, _FAILURES):
-            record = failed.message.headers[FAILURE] | {"traceback": f"{failed.traceback} {number}"}
-            headers = failed.message.headers | {"id": str(uuid.uuid4()), FAILURE: record}
-            connection.default_channel.basic_publish(
-                replace(failed.message, headers=headers).to_publish(), FAILED, FAILED
-            )
-        eventually(lambda: cluster.waiting(FAILED) == _FAILURES, what="all failures are queued")
-    submit_many("tasks.probes.echo", [()] * _BACKLOG, app=app, queue="cpu", ignore_result=True)
-    return task_id
+    with cluster.without("flower"), transport.connected(cluster.model) as connection:
+        writer = Writer(path)
+        for start in range(1, total, _BATCH):
+            events = []
+            for number in range(start, min(start + _BATCH, total)):
+                kind, copy_id = _ERRORS[number % len(_ERRORS)], str(uuid.uuid4())
+                error = f"{kind}('order {number}')"
+                record = failed.message.headers[FAILURE] | {"kind": kind, "error": error}
+                headers = failed.message.headers | {"id": copy_id, FAILURE: record}
+                connection.default_channel.basic_publish(
+                    replace(failed.message, headers=headers).to_publish(), FAILED, FAILED
+                )
+                events.append(run(copy_id, time.time() - 10, failed.task, "('no stock',)", error))
+                events[-1][-1]["traceback"] = failed.traceback
+            with writer.database:
+                writer.record(chain.from_iterable(events))
+        writer.database.close()
+        eventually(lambda: cluster.waiting(FAILED) == total, what="all failures are queued")
 
 
-@contextlib.contextmanager
-def earlier_flower(cluster: LocalCluster, folder: Path) -> Iterator[int]:
-    """Run Flower with the runtime of the commit `_BEFORE`, and yield its port."""
-    archive = subprocess.check_output(["git", "archive", _BEFORE, "deploy/clusterkit"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    (port,), home, options = free_ports(1), cluster.home / "flower", folder / "flower.py"
-    options.write_text(
-        (home / "flower.py").read_text().partition("from clusterkit")[0]
-        + f"port = {port}\npersistent = False\nfrom clusterkit.runtime.services import failure_page\n"
-        + f"failure_page.install(retry_file={str(home / 'retry.json')!r})\n"
-    )
+def first_view(cluster: LocalCluster, path: str, total: int) -> float:
+    """Return the seconds from the first request of ``path`` until the page has the groups of all failures."""
+    login = "admin", secrets.of(cluster.model).flower["admin"]
+    url = f"http://127.0.0.1:{cluster.model.ports.flower}"
+    with httpx.Client(base_url=url, auth=login, timeout=WAIT_TIMEOUT, trust_env=False) as web:
+
+        def is_up() -> bool:
+            with contextlib.suppress(httpx.TransportError):
+                return web.get("/queues").is_success
+            return False
+
+        def is_complete() -> bool:
+            page = web.get(path).raise_for_status().text
+            return "Counts by error" in page and f"Retry all {total:,}" in page
+
+        eventually(is_up, what="Flower answers", every=0.5)
+        eventually(lambda: cluster.waiting(FAILED) == total, what="the queue is free")
+        started = time.perf_counter()
+        eventually(is_complete, what="the groups", every=0.25)  # the older page says that it is reading
+        return time.perf_counter() - started
+
+
+def measure(cluster: LocalCluster, against: Path, folder: Path, total: int, repeats: int) -> None:
+    """Print the time of both versions in each round, and the median of their ratios."""
     deployed = psutil.Process(cluster.pid_of("flower"))
-    command = [f"--conf={options}" if word.startswith("--conf=") else word for word in deployed.cmdline()]
-    environment = deployed.environ() | {"PYTHONPATH": str(folder / "deploy")}
-    with subprocess.Popen(command, env=environment, cwd=folder) as flower:
-        try:
-            yield port
-        finally:
-            flower.terminate()
-
-
-def measure(cluster: LocalCluster, folder: Path) -> None:
-    """Print each page's first and median time, and the median's ratio to the earlier page."""
-    login, flower = (
-        ("admin", secrets.of(cluster.model).flower["admin"]),
-        psutil.Process(cluster.pid_of("flower")),
-    )
-    with (
-        cluster.without(cluster.running_slot("worker-cpu")),
-        earlier_flower(cluster, folder) as port,
-        httpx.Client(auth=login, timeout=WAIT_TIMEOUT, trust_env=False) as web,
-    ):
-        task_id, now = fill(cluster), f"http://127.0.0.1:{cluster.model.ports.flower}"
-        paths = ["queues", "schedule", "failures", "failures?search=stock+9999", f"task/{task_id}"]
-        urls = {path.replace(task_id, "ID"): f"{now}/{path}" for path in paths}
-        urls["earlier failures"] = f"http://127.0.0.1:{port}/failures"
-        times: dict[str, list[float]] = {name: [] for name in urls}
-        memory = flower.memory_info().rss
-        for number in range(_ROUNDS + 1):
-            for name, url in urls.items():
-                started = time.perf_counter()
-                web.get(url).raise_for_status()
-                times[name].append(time.perf_counter() - started)
-                if (number, name) == (0, "failures"):
-                    eventually(lambda: "Retry all 10,000" in web.get(urls["failures"]).text, what="the list")
-                    _say(f"The first list was complete after {time.perf_counter() - started:.1f} s.")
-                    _say(f"Flower grew by {(flower.memory_info().rss - memory) / 2**20:.0f} MiB.")
-                if name.startswith(("task", "earlier")):  # the two Flowers must not wait for each other
-                    eventually(lambda: cluster.waiting(FAILED) == _FAILURES, what="the queue is free")
-    earlier = statistics.median(times["earlier failures"][1:])
-    _say("| Page | First view, s | Median, s | Slowest, s | Median / earlier |")
-    _say("| --- " * 5 + "|")
-    for name, (first, *later) in times.items():
-        median = statistics.median(later)
-        _say(f"| {name} | {first:.2f} | {median:.2f} | {max(later):.2f} | {median / earlier:.3f} |")
+    command, environment = deployed.cmdline(), deployed.environ() | {"PYTHONPATH": str(against / "deploy")}
+    fill(cluster, total)
+    ratios = []
+    for _ in range(repeats):
+        own = first_view(cluster, "/tasks?state=failed", total)
+        with cluster.without("flower"), subprocess.Popen(command, env=environment, cwd=folder) as flower:
+            try:
+                other = first_view(cluster, "/failures", total)
+            finally:
+                flower.terminate()
+        ratios.append(own / other)
+        _say(f"This checkout: {own:.2f} s. The other: {other:.2f} s. Ratio: {own / other:.3f}")
+    _say(f"Median ratio with {total:,} failed tasks: {statistics.median(ratios):.3f}")
 
 
 def main() -> None:
     """Deploy the cluster, and measure."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--against", type=Path, required=True, help="a checkout of 1.0.0rc2")
+    parser.add_argument("--failures", type=int, default=60_000)
+    parser.add_argument("--repeats", type=int, default=3)
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        cluster = new_cluster(f"pages{PORT_BASE}", Path(folder))
+        cluster = new_cluster(f"pages{PORT_BASE}", Path(folder), failed_max_length=60_000)
         try:
             cluster.up()
-            measure(cluster, Path(folder))
+            measure(cluster, options.against.resolve(), Path(folder), options.failures, options.repeats)
         finally:
             cluster.make("cluster-destroy", "YES=1")
 

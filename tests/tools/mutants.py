@@ -46,7 +46,7 @@ TARGETS = {
     "runtime/compat/amqp/wire": "track add flush _frames _settled_up_to _pop_done",
     "runtime/monitor/queues/messages": "move publish remove",
     "runtime/monitor/queues/replay": "replay resend",
-    "runtime/monitor/flower/failure_index": "run",
+    "runtime/monitor/flower/jobs": "run _read _is_confirmed",
     "runtime/worker/receive/duplicates": "skip _finish_from_store",
     "runtime/worker/execute/revokes": "is_revoked is_outcome",
     "runtime/worker/admit/keys": "ask",

@@ -365,8 +365,8 @@ class Soak:
         return self.page(f"worker/{name}", name)
 
     def failures_page(self) -> str:
-        wait_until(lambda: "Retry all" in self._get("failures"), "the page lists the failed tasks")
-        return "shown, with the complete list"
+        wait_until(lambda: "Retry all" in self._get("tasks?state=failed"), "the page lists the failed tasks")
+        return "shown, grouped by error"
 
     def task_page(self) -> str:
         self.page(f"task/{self.ledger.batches[0].task_id(0)}", "ValueError")

@@ -70,7 +70,6 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/tasks",
         "/queues",
         "/schedule",
-        "/failures",
         "/api/workers",
         "/api/tasks",
     ):
@@ -195,7 +194,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
 def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
     page.goto("/broker")
     tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
-    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures", "Audit"]
+    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Audit"]
     assert page.url.endswith("/queues")
     assert viewer.get("broker", follow_redirects=True).url.path == "/queues"
 
@@ -217,7 +216,6 @@ def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) 
         "tasks": "The history since",
         "queues": "averages of the last minute",
         "schedule": "last and next run",
-        "failures": "kept now",
     }
     styles = set()
     for path, period in periods.items():
@@ -230,34 +228,31 @@ def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) 
 
 
 def search(page: Page, cluster: LocalCluster, words: str, number: int) -> None:
-    """Search the open page of failures until it lists ``number`` messages."""
+    """Search the open view until it lists ``number`` tasks."""
 
     def listed() -> bool:
         page.get_by_role("searchbox").fill(words)
         with page.expect_navigation():
             page.get_by_role("button", name="Search").click()
-        return page.get_by_role("table", name="Messages").locator("tbody tr").count() == number
+        return page.get_by_role("table", name="Tasks").locator("tbody tr").count() == number
 
     eventually(listed, what=f"{number} messages match {words}", cluster=cluster, every=0.5)
 
 
 @pytest.mark.gate
-def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
+def test_the_failed_view_shows_an_escaped_error_and_retries_the_task(
     page: Page, cluster: LocalCluster, app: Celery
 ) -> None:
     mark = uuid.uuid4().hex
     result = app.send_task("tasks.probes.fail", [f"<img id=injected> {mark}"])
     result.get(timeout=WAIT_TIMEOUT, propagate=False)
     first = result.date_done
-    page.goto("/workers")
-    page.get_by_role("link", name="Failures").click()
+    page.goto("/failures")  # a bookmark from 1.0.0rc2
     search(page, cluster, f"runtimeerror('<img {mark}", 1)
     assert page.get_by_role("searchbox").input_value() == f"runtimeerror('<img {mark}"
-    page.locator("summary", has_text=f"<img id=injected> {mark}").click()
-    page.get_by_text("raise RuntimeError(message)").wait_for()
+    page.get_by_role("table", name="Tasks").get_by_text(f"RuntimeError('<img id=injected> {mark}").wait_for()
     assert not page.locator("#injected").count()
-    assert page.request.post("/failures", form={"id": result.id}).status == 403, "no XSRF token"
-    browser.check_layout(page, "failures")
+    assert page.request.post("/tasks", form={"retry": result.id}).status == 403, "no XSRF token"
     page.get_by_role("button", name="Retry", exact=True).click()
     browser.confirm(page, "Retry")
     page.get_by_text("Finished. Retried 1 of 1.").wait_for()
@@ -272,33 +267,30 @@ def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
     assert (entry["who"].split()[:3], entry["outcome"]) == (["admin", "via", "Flower"], "ok")
 
 
-def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
+def test_the_failed_view_shows_a_dead_letter_without_its_hidden_arguments(
     page: Page, cluster: LocalCluster, app: Celery
 ) -> None:
     result = app.send_task("no.such.task", ["s3cret"], argsrepr="(***)", queue="default")
     try:
-        page.goto("/failures")
-        page.get_by_role("link", name="Dead letters").click()
-        search(page, cluster, f"{result.id} NotRegistered ***", 1)
+        page.goto("/tasks?state=failed")
+        search(page, cluster, result.id, 1)
         assert "s3cret" not in page.content()
-        search(page, cluster, f"{result.id} s3cret", 0)
+        search(page, cluster, "no.such.task s3cret", 0)
     finally:
         cluster.make("failed-drop", "DEAD=1", f"ID={result.id}", "YES=1")
 
 
 def test_a_viewer_lists_failures_but_cannot_retry(viewer: httpx.Client, app: Celery) -> None:
     result = app.send_task(DRILL, ["flower", 0, 0, "memory_error"])
-    eventually(lambda: result.id in viewer.get("failures").text, what="the page lists the failure", every=0.5)
-    listing = viewer.get("failures").text
-    assert 'href="/failures?' in listing
+    path = "tasks?state=failed"
+    eventually(lambda: result.id in viewer.get(path).text, what="the page lists the failure", every=0.5)
+    listing = viewer.get(path).text
+    assert "Counts by error" in listing
     assert 'method="post"' not in listing
     assert 'href="/kit/kit.css?' in listing
     assert ".kit-table" in viewer.get("kit/kit.css").text
     for action in ("retry", "drop"):
-        for source in ("failed", "dead"):
-            browser.assert_refused(
-                viewer, f"failures?source={source}", do=action, all="yes", keys="", token=action
-            )
+        browser.assert_refused(viewer, path, **{action: "", "all": "yes", "token": action})
 
 
 def reload_until(page: Page, wanted: Locator, cluster: LocalCluster) -> None:
@@ -436,12 +428,8 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
 
         assert "<form" not in viewer.get(f"task/{failing}").text + viewer.get(f"task/{held}").text
         browser.assert_refused(viewer, f"task/{held}", revoke="yes")
-        browser.assert_refused(viewer, f"failures?id={failing}", all="yes")
+        browser.assert_refused(viewer, "tasks", retry=failing)
 
-        eventually(
-            lambda: "<summary" in viewer.get(f"failures?id={failing}").text, what="it is kept", every=0.5
-        )
-        eventually(lambda: failing in viewer.get(f"failures?id={failing[:13]}").text, what="it is found")
         page.get_by_role("button", name="Retry").click()
         browser.confirm(page, "Retry")
         shows(page, failing, "2 ✕ FAILURE")
@@ -508,7 +496,7 @@ def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
 def test_the_task_page_summarises_10_000_failed_members_beside_a_backlog_of_100_000(
     cluster: LocalCluster, app: Celery, login: tuple[str, str, str]
 ) -> None:
-    """The peer is one read of the failed tasks, which each view of the Failures page used to make."""
+    """The peer is one read of the failed tasks, which a list of them would need without the history."""
     members = [app.signature("tasks.probes.fail") for _ in range(10_000)]
     body = chord(members, app.signature("tasks.probes.echo")).apply_async().id
     web = httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False)

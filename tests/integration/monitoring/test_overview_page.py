@@ -104,7 +104,6 @@ def test_every_page_has_the_banner_for_a_viewer_too(
         "task/any",
         "queues",
         "schedule",
-        "failures",
     )
     with browser.viewer(cluster) as viewer:
         for path in paths:

@@ -113,8 +113,21 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     assert "REVOKED" in wait_for(page, "/tasks?state=revoked&search=1042", "1 task.").inner_text()
     assert task_id not in page.request.get("/tasks?state=delayed").text()
     with page.expect_navigation():
-        row.get_by_role("link").click()
+        row.get_by_role("link", name=ECHO).click()
     assert "REVOKED" in page.locator("h1").inner_text()
+
+
+@pytest.mark.gate
+def test_the_list_updates_itself_and_keeps_the_selection(page: Page, app: Celery) -> None:
+    pushed_off, stays = (app.send_task(ECHO, ["selection"], queue="cpu").id for _ in range(2))
+    rows = wait_for(page, "/tasks?search=selection&limit=2", "2 tasks.")
+    page.get_by_label("Select this page").check()
+    newest = app.send_task(ECHO, ["selection"], queue="cpu").id
+    page.get_by_role("link", name="Waiting 3").wait_for()
+    boxes = rows.get_by_role("checkbox").evaluate_all("boxes => boxes.map((box) => [box.value, box.checked])")
+    assert boxes == [[newest, False], [stays, True], [pushed_off, True]]
+    page.get_by_role("button", name="Revoke selected").click()
+    page.get_by_text("Revoke these 2 tasks?").wait_for()
 
 
 @pytest.mark.gate

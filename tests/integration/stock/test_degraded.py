@@ -59,8 +59,7 @@ def test_the_failed_tasks_are_said_to_be_incomplete(cluster: LocalCluster) -> No
     listed = cluster.make("failed-list", "TASK=none")
     assert (reason in listed.stderr, "no failed tasks" in listed.stdout) == (True, False)
     login = "admin", secrets.of(cluster.model).flower["admin"]
-    page = http_get(f"http://127.0.0.1:{cluster.model.ports.flower}/failures", login).raise_for_status().text
-    assert (reason in page, "No failed tasks" in page) == (True, False)
+    assert reason in http_get(f"http://127.0.0.1:{cluster.model.ports.flower}/tasks?state=failed", login).text
 
 
 PRODUCER = f"""

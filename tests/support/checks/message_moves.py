@@ -31,8 +31,9 @@ from clusterkit.runtime.contract.headers import DEFERRED, SENT
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.core.config import stops
-from clusterkit.runtime.monitor.flower.failure_index import Index, Job
-from clusterkit.runtime.monitor.queues.dead_message import DEAD, Selection
+from clusterkit.runtime.monitor.flower.jobs import Job
+from clusterkit.runtime.monitor.history.queries import Kept
+from clusterkit.runtime.monitor.queues.dead_message import Selection
 from clusterkit.runtime.worker.admit.step import Answer, Policy
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.settle import deferral, republish
@@ -216,7 +217,7 @@ class Worker(Mover, Policy):
 
 
 class Commands(Mover):
-    """The operations behind `failed retry`, the Failures page, `queue remove` and `cluster import`."""
+    """The operations behind `failed retry`, the Tasks page, `queue remove` and `cluster import`."""
 
     def __init__(self, faults: Faults) -> None:
         super().__init__(faults)
@@ -230,11 +231,10 @@ class Commands(Mover):
     def retry_on_the_page(self) -> None:
         self.job(self.put(DEAD_LETTERS, **DEATH), is_retry=True)
 
-    def job(self, *ids: str, is_retry: bool) -> Job:
-        """Carry out a job of the Failures page on the dead letters with ``ids``, and raise its error."""
-        keys = frozenset(letter.key for _, letter in dead_letters.read(self.model, Selection(ids), print))
-        app, job = _app(self.faults, "retry"), Job(is_retry, keys)
-        Index(DEAD).run(app, app.conf.clusterkit_cluster_file, job)
+    def job(self, *ids: str, is_retry: bool, sent: float | None = None) -> Job:
+        """Carry out a job of the Tasks page on the dead letters with ``ids``, and raise its error."""
+        app, job = _app(self.faults, "retry"), Job(is_retry, dict.fromkeys(ids, Kept(sent, is_dead=True)))
+        job.run(app, app.conf.clusterkit_cluster_file, lambda _: None)
         if job.error:
             raise job.error
         return job

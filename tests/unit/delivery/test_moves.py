@@ -441,6 +441,15 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
     assert [duplicate.headers["id"] for duplicate in copies] == [worker.id, *"aabcc"]
 
 
+def test_a_job_leaves_the_failure_of_a_later_retry_alone(commands: Commands) -> None:
+    for sent in (1.0, 2.0):
+        commands.put(DEAD_LETTERS, id="twice", **{SENT: sent})
+    commands.job("twice", is_retry=False, sent=1.0)
+    ((_, left),) = dead_letters.read(commands.model, Selection(("twice",)), print)
+    assert left.message.headers[SENT] == 2
+    commands.faults.channel.queue_purge(DEAD_LETTERS)
+
+
 def test_a_dead_letter_that_cannot_be_retried_stays(commands: Commands) -> None:
     job = commands.job(commands.put(DEAD_LETTERS), is_retry=True)
     assert (job.done.left.total(), commands.faults.tap.events) == (1, [])

@@ -9,7 +9,6 @@ import contextlib
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from redis.exceptions import RedisError
@@ -53,7 +52,6 @@ from clusterkit.runtime.monitor.queues.replay import (
     Replayed,
     Report,
     Results,
-    announce,
     with_reasons,
 )
 from clusterkit.runtime.util.plurals import counted
@@ -151,13 +149,13 @@ def _file(cluster: Cluster) -> ClusterFile:
 
 
 def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleReader:
-    """Return a reader of ``queue`` to which Flower's background read gives way.
+    """Return a reader that has ``queue`` to itself.
 
     Raises:
         ClusterkitError: the queue has a delivery limit, so reading would use up its messages.
     """
     _check_delivery_limit(cluster, connection, queue)
-    return SoleReader(connection, queue, partial(announce, _file(cluster), queue))
+    return SoleReader(connection, queue)
 
 
 def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) -> None:

@@ -30,7 +30,7 @@ OWNER: Final = "clusterkit:owner"
 REPLICATED: Final = "clusterkit:moved"
 #: Written by the status, to test whether the store accepts writes.
 WRITE_TEST: Final = "clusterkit:trial"
-#: Followed by a queue's name. The value changes whenever a command is about to read that queue.
+#: Only Flower of 1.0.0rc2 uses these keys. Their permissions remain for a rollback.
 READERS: Final = "clusterkit:readers:"
 
 #: Prefix of the records that workers may write: those below, and those of `counters` and `pauses`.

@@ -32,14 +32,17 @@ class ListedTask(TypedDict):
     """The last reported label, if the state is UNKNOWN."""
     queue: str
     node: str
+    release: str
     args: str
     kwargs: str
     result: str
     error: str
     time: str
     due: str | None
+    started: str | None
     seconds: float | None
     is_revocable: bool
+    is_retryable: bool
 
 
 class Listing(TypedDict):

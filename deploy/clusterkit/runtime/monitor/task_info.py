@@ -71,7 +71,7 @@ def iso_time(seconds: float | None, timespec: str = "auto") -> str | None:
 
 def listed(task: Task) -> ListedTask:
     """Return the row of ``task`` in a list."""
-    state = task.state
+    state, last = task.state, task.attempts[-1] if task.attempts else None
     return {
         "id": task.id,
         "name": task.name,
@@ -80,14 +80,17 @@ def listed(task: Task) -> ListedTask:
         "last_seen": _last_seen(task),
         "queue": task.queue,
         "node": task.node,
+        "release": last.release if last else "",
         "args": task.args,
         "kwargs": task.kwargs,
         "result": task.result,
         "error": task.current_error,
         "time": iso_time(task.updated) or "",
         "due": _time(task.due) if state in IN_BROKER else None,
-        "seconds": task.attempts[-1].runtime if task.attempts else None,
+        "started": iso_time(last.started) if last else None,
+        "seconds": last.runtime if last else None,
         "is_revocable": state not in FINAL and not task.revoked,
+        "is_retryable": task.is_kept,
     }
 
 
@@ -160,7 +163,7 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         "parent": task.parent_id or (result.parent_id != task_id and result.parent_id) or None,
         "children": (sent_ids or (history.children([task_id])[task_id] if history else []))[:_MAX_CHILDREN],
         "attempts": [_shown(attempt, queue) for attempt in attempts],
-        "action": "" if is_unmatched else _action(task.state, attempts),
+        "action": "" if is_unmatched else _action(task, attempts),
         "workflow": steps,
         "waiting": workflow_steps.waiting(steps),
         "notes": notes,
@@ -212,12 +215,9 @@ def _shown(attempt: Attempt, queue: str) -> ShownAttempt:
     }
 
 
-def _action(state: State, attempts: list[Attempt]) -> str:
-    if state is State.FAILURE and attempts:
-        last = attempts[-1]  # a step that failed without a node has no message
-        return "retry" if last.state is state and (last.node or last.dead) and not last.discarded else ""
-    if state in FINAL:
-        return ""
+def _action(task: Task, attempts: list[Attempt]) -> str:
+    if task.state in FINAL:
+        return "retry" if task.updated and task.is_kept else ""
     return "terminate" if any(attempt.state is State.STARTED for attempt in attempts) else "revoke"
 
 

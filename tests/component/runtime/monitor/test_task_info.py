@@ -6,6 +6,7 @@ import itertools
 import threading
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -49,6 +50,7 @@ class Monitor:
     path: Path
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
     empty: list[str] = field(default_factory=list)
+    dropped: deque[str] = field(default_factory=deque)
 
     def empty_queues(self) -> list[str]:
         return self.empty

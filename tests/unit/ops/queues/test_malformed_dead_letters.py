@@ -1,4 +1,4 @@
-"""No dead letter, however malformed, stops a listing, a replay, a drop or the Failures page."""
+"""No dead letter, however malformed, stops a listing, a replay or a drop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from hypothesis import HealthCheck, given, settings
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.queues import files
 from clusterkit.runtime.contract.headers import DEATHS, FAILURE, PRIORITY
-from clusterkit.runtime.monitor.flower import failures
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Groups, Selection
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import Destination, Results
@@ -93,10 +92,7 @@ def handle(message: Message) -> bool:
     json.dumps(whole)
     failed._print_table(list(row), [row], DEAD)
     failed._show(whole)
-    summary = dead.summary(str)
-    assert failures._row(summary) == failures._row(dead)
-    assert not Selection(search="no-such-word").matches(summary)
-    "".join(failures._row(summary).values()).encode()
+    assert not Selection(search="no-such-word").matches(dead)
     with tempfile.TemporaryDirectory() as folder, files.Writer(Path(folder, "saved"), "unit", "dead") as file:
         file.add(dead.message)
     if Destination((), (), "cpu", force=True).skip_reason(dead):

@@ -20,7 +20,6 @@ from clusterkit.runtime.compat import registry
 from clusterkit.runtime.contract import logins
 from clusterkit.runtime.monitor.flower import access, api, recording
 from clusterkit.runtime.monitor.flower.audit import AuditPage
-from clusterkit.runtime.monitor.flower.failures import FailuresPage
 from clusterkit.runtime.monitor.flower.guide import GuidePage
 from clusterkit.runtime.monitor.flower.home import HomePage
 from clusterkit.runtime.monitor.flower.page import STARTED
@@ -45,7 +44,6 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     WorkerPage,
     QueuesPage,
     SchedulePage,
-    FailuresPage,
     TasksPage,
     TaskPage,
     StackPage,
@@ -118,6 +116,7 @@ def routes(site: Site) -> list[URLSpec]:
         web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder}),
         *api.ROUTES,
         web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
+        web.url("/failures", web.RedirectHandler, {"url": "tasks?state=FAILURE", "permanent": False}),
         *(web.url(page.path, page, {"site": site}, name=page.name) for page in _PAGES),
         *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),
     ]

@@ -10,6 +10,7 @@ import uuid
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, ClassVar, Final
+from urllib.parse import urlencode
 
 from flower.views import BaseHandler
 from redis.exceptions import RedisError
@@ -68,8 +69,8 @@ class Page(BaseHandler):
     """Whether only administrators may open the page. A viewer can never post a form: see `access`."""
     is_live: ClassVar[bool] = False
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
-    action_timeout: ClassVar[float] = _TIMEOUT
-    late_outcome: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
+    action_timeout: float = _TIMEOUT
+    late_outcome: str = "This is still running. `clusterkit cluster audit` will show its outcome."
     """The outcome that is shown if `act` takes more than ``action_timeout`` seconds."""
     problems: list[str] | None = None
     """What the banner lists; None if that is unknown."""
@@ -120,6 +121,11 @@ class Page(BaseHandler):
         """Whether the login is an administrator's."""
         return bool(self.current_user and self.current_user.may_act)
 
+    def tasks_url(self, **filters: object) -> str:
+        """Return the URL of the Tasks page with those ``filters`` that are not empty."""
+        query = {name: value for name, value in filters.items() if value}
+        return f"{self.reverse_url('tasks')}?{urlencode(query, errors='replace')}"
+
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the variables that every template has."""
         return {
@@ -127,6 +133,7 @@ class Page(BaseHandler):
             "may_act": self.may_act,
             "asset": lambda name: f"{self.reverse_url('kit', name)}?v={STARTED}",
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
+            "tasks_url": self.tasks_url,
             "text": readable,
             "is_live": self.is_live,
             "is_busy": False,

@@ -10,6 +10,7 @@ import shlex
 import threading
 import time
 import uuid
+from collections import deque
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -57,6 +58,7 @@ class Site:
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self.recorder: Recorder | None = None
+        self.dropped: deque[str] = deque()
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
 

@@ -56,7 +56,7 @@ class TaskView(Page):
 
 
 class TaskPage(TaskView):
-    """Shows `task_info.describe`. The Failures page handles the Retry button."""
+    """Shows `task_info.describe`. The Tasks page handles the Retry button."""
 
     name, path, is_live = "task", "/task/(.+)", True
 

@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import re
+import threading
 import time
+import uuid
+from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import urlencode
 
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.flower.api import HISTORY
+from clusterkit.runtime.monitor.flower.jobs import Job, lengths
 from clusterkit.runtime.monitor.flower.page import Action
 from clusterkit.runtime.monitor.flower.task import REVOKE_DETAIL, TaskView
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.queues.dead_message import Selection
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
+    from celery import Celery
+
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.contract.task_listing import Gap, Listing
 
 #: A key of `tasks.VIEWS` -> the name of its view.
@@ -37,18 +49,44 @@ _VIEWS: Final = {
     "IGNORED": "Ignored",
     "UNKNOWN": "Unknown",
 }
-_FILTERS: Final = ("search", "state", "name", "queue", "worker", "since", "until")
+#: The filters without a field of their own, which links set -> how the page describes them.
+_LINKED: Final = {
+    "worker": "On the node",
+    "release": "Of the release",
+    "error": "With the error",
+    "failed_since": "Failed since",
+    "failed_until": "Failed before",
+}
+_FILTERS: Final = ("search", "state", "name", "queue", "since", "until", "rerun", *_LINKED)
 _PAGE_SIZE: Final = 50
 _MAX_LISTED: Final = 1_000
-_MAX_COUNTED: Final = 100_000
+#: The most tasks that are counted in the open view or confirmed at once, and counted in another view.
+_MAX_COUNTED, _MAX_IN_VIEW = 100_000, 10_000
+#: The error groups on the page and in a confirmation.
+_GROUPS: Final = 20
+#: Seconds for which a finished job is shown.
+_JOB_SHOWN: Final = 600
+#: The latest jobs that wait for their confirmation, by the form's field `job`, and how many are kept.
+_asked: Final[dict[str, Job]] = {}
+_MAX_ASKED: Final = 10
+_started: Final[list[Job]] = []
+_EFFECTS: Final = {
+    "retry": "Each is sent to its queue once. A chord that has already failed is not resumed: its callback"
+    " and later steps will not run.",
+    "drop": "Their messages are deleted without a backup, so they can never be retried.",
+}
 
 
 class TasksPage(TaskView):
-    """Searches the history, and revokes the selected tasks."""
+    """Searches the history, and revokes, retries or drops tasks.
 
-    name = "tasks"
-    path = "/tasks"
-    views = _VIEWS
+    The pressed button is named after the action. Its value is a task's id, or empty for the checked tasks.
+    With the field `all`, a retry or drop applies to all matches.
+    """
+
+    name, path, is_live = "tasks", "/tasks", True
+    views, linked, most_counted = _VIEWS, _LINKED, _MAX_IN_VIEW
+    _job: Job | None = None
 
     @property
     def filters(self) -> dict[str, str]:
@@ -56,23 +94,38 @@ class TasksPage(TaskView):
         filters = {name: self.get_query_argument(name, "") for name in _FILTERS}
         states = {view.upper(): state for state, view in _VIEWS.items()}
         filters["state"] = states.get(filters["state"].upper(), filters["state"].upper())
-        for name in ("since", "until"):
+        for name in ("since", "until", "failed_since", "failed_until"):
             if re.fullmatch(r"\d{10}(\.\d+)?", filters[name]):
-                filters[name] = _utc(float(filters[name]))
+                rounded = math.ceil if name.endswith("until") else math.floor
+                filters[name] = _utc(rounded(float(filters[name])))
         return filters
+
+    @staticmethod
+    def age(started: str) -> str:
+        """Return the time since ``started``, which is in ISO 8601."""
+        return duration(max(round(time.time() - datetime.fromisoformat(started).timestamp()), 0))
 
     def link(self, **changes: object) -> str:
         """Return the URL of this page with changed filters."""
-        values = self.filters | {"limit": self.get_query_argument("limit", "")} | changes
-        query = urlencode({name: value for name, value in values.items() if value})
-        return f"{self.reverse_url(self.name)}?{query}"
+        return self.tasks_url(**self.filters | {"limit": self.get_query_argument("limit", "")} | changes)
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return the `listing` (docs/reference/pages.md) and `gaps`, or a `refusal` or `history_error`."""
-        values = {"queues": self.site.file.queues, "names": [], "refusal": "", "history_error": ""}
+        values: dict[str, Any] = {
+            "queues": self.site.file.queues,
+            "names": [],
+            "refusal": "",
+            "history_error": "",
+        }
+        _started[:] = [job for job in _started if not 0 < job.ended < time.time() - _JOB_SHOWN]
+        jobs = [job.progress() for job in _started]
+        values["jobs"] = [job for job in jobs if job["is_running"] or not job["is_ok"] or job is jobs[-1]]
+        values["is_busy"] = any(job["is_running"] for job in jobs)
         try:
             values["names"] = await asyncio.to_thread(HISTORY.names)
             listing, gaps = await asyncio.to_thread(self._listing)
+            if self.get_query_argument("format", "") != "json":  # the command does not print these
+                values |= await asyncio.to_thread(self._totals)
         except BadInputError as error:
             return values | {"listing": None, "refusal": f"{error}; {error.next_step}"}
         except HistoryError as error:
@@ -89,6 +142,8 @@ class TasksPage(TaskView):
             raise BadInputError(
                 "the period is empty, because a date means its midnight", next_step="choose a later until"
             )
+        names = "failed_since", "failed_until"
+        failed = Selection().between(filters["failed_since"], filters["failed_until"], names)
         return Filter(
             text=filters["search"],
             name=filters["name"],
@@ -97,7 +152,40 @@ class TasksPage(TaskView):
             node=filters["worker"],
             since=period.since.timestamp() if period.since else None,
             until=period.until.timestamp() if period.until else None,
+            release=filters["release"],
+            error_class=filters["error"],
+            rerun=bool(filters["rerun"]),
+            failed_since=failed.since.timestamp() if failed.since else None,
+            failed_until=failed.until.timestamp() if failed.until else None,
         )
+
+    def _totals(self) -> dict[str, Any]:
+        """Return the `counts` of the views. For failures, add their `groups` and what the broker keeps."""
+        wanted = self._filter()
+        counts = HISTORY.counts(wanted, _MAX_IN_VIEW)
+        counts[""] = sum(counts.values())
+        is_incident = wanted.error_class or wanted.failed_since or wanted.failed_until
+        if wanted.state != "FAILURE" and (wanted.state or not is_incident):
+            return {"counts": counts, "groups": [], "retryable": 0, "broker": None, "unkept": ""}
+        broker = None
+        with contextlib.suppress(ClusterkitError):  # the banner reports it
+            broker = self.site.cached(_InBroker(self.capp, self.site.admin_file))
+        return {
+            "counts": counts,
+            "groups": HISTORY.error_groups(wanted, _GROUPS),
+            "retryable": HISTORY.count(replace(wanted, state="FAILURE", kept=True), _MAX_COUNTED),
+            "broker": broker,
+            "unkept": self._unkept(),
+        }
+
+    def _unkept(self) -> str:
+        """Return why workers may not have kept the messages of failed tasks, or ""."""
+        if self.site.file.stock:
+            return "with `celery_settings: stock`, workers keep no failed tasks"
+        try:
+            return counters.unkept_failures(self.site.store)
+        except RedisError:
+            return "the result store does not answer, so it is unknown whether every node keeps failed tasks"
 
     def _number(self, name: str, default: int) -> int:
         text = self.get_query_argument(name, str(default))
@@ -170,19 +258,106 @@ class TasksPage(TaskView):
         counts = [listed["ready"] for listed in overview["queues"] if queue in {"", listed["name"]}]
         return sum(counts) if counts and None not in counts else None
 
+    def _pressed(self, button: str, checkbox: str) -> list[str]:
+        task_id = self.get_body_argument(button, "", strip=False)
+        return [task_id] if task_id else list(self.get_body_arguments(checkbox, strip=False))
+
     def selected(self, *_: str) -> list[str]:
-        """Return the id on the row's button that was pressed, or else the checked ids."""
-        field = "only" if "only" in self.request.body_arguments else "id"
-        return list(self.get_body_arguments(field, strip=False))
+        """Return the ids of the tasks to revoke."""
+        return self._pressed("revoke", "id")
 
     async def action(self, *_: str) -> Action:
-        """Describe the revoke, and each of its tasks."""
+        """Describe the revoke, retry or drop, and its tasks."""
+        verb = next((verb for verb in _EFFECTS if verb in self.request.body_arguments), "")
+        if verb and self.get_body_argument("confirmed", ""):
+            self.action_timeout, self.late_outcome = 1.0, ""  # the page shows the job's progress
+            return Action(("failed", verb), "", "")
+        if verb:
+            try:
+                return await asyncio.to_thread(self._ask, verb)
+            except HistoryError as error:
+                raise ClusterkitError(str(error), next_step=f"use clusterkit failed {verb}") from error
         ids = self.selected()
         if not ids:
-            raise BadInputError("no task is selected", next_step="check the tasks to revoke")
+            raise BadInputError("no unfinished task is selected", next_step="check the tasks to revoke")
         question = "Revoke this task?" if len(ids) == 1 else f"Revoke these {len(ids):,} tasks?"
         items = await asyncio.to_thread(self.calls, ids)
         return Action(("revoke", "task", *ids), question, "Revoke", REVOKE_DETAIL, items=items)
+
+    def _ask(self, verb: str) -> Action:
+        """Describe a retry or drop, and fix its tasks, so that it leaves later failures alone."""
+        if self.get_body_argument("all", ""):
+            wanted = replace(self._filter(), state="FAILURE", kept=True)
+            tasks = HISTORY.kept(wanted, _MAX_COUNTED)
+            items = tuple(
+                f"{group.tasks:,} {group.error_class} in {group.name}"
+                for group in HISTORY.error_groups(wanted, _GROUPS)
+            )
+        else:
+            ids = self._pressed(verb, "failed")
+            matches = {task_id: HISTORY.kept(Filter(text=task_id)).get(task_id) for task_id in ids}
+            tasks = {task_id: kept for task_id, kept in matches.items() if kept}
+            items = self.calls(list(tasks))
+        if not tasks:
+            raise BadInputError("no failed task with a kept message is selected", next_step="select some")
+        key = uuid.uuid4().hex
+        _asked[key] = Job(verb == "retry", tasks)
+        for old in [*_asked][:-_MAX_ASKED]:
+            _asked.pop(old, None)
+        detail = f"{_EFFECTS[verb]} Later failures are not affected."
+        if len(tasks) == _MAX_COUNTED:
+            detail += " More tasks match; repeat this for the rest."
+        question = f"{verb.capitalize()} {counted(len(tasks), 'failed task')}?"
+        return Action(
+            ("failed", verb), question, verb.capitalize(), detail, fields=(("job", key),), items=items
+        )
+
+    async def act(self, *_: str) -> str:
+        """Revoke the tasks, or run the confirmed job in a thread, which outlives the request."""
+        if not _EFFECTS.keys() & self.request.body_arguments:
+            return await super().act()
+        job = self._job = _asked.pop(self.get_body_argument("job", ""), None)
+        if not job:
+            raise BadInputError(
+                "this confirmation has expired or was used", next_step="select the tasks again"
+            )
+        _started.append(job)
+        threading.Thread(
+            target=job.run, args=(self.capp, self.site.admin_file, self.site.broker.query)
+        ).start()
+        while not job.ended:  # noqa: ASYNC110 - an executor's thread would not notice that Flower is stopping
+            await asyncio.sleep(0.1)
+        if not job.is_retry:
+            self.site.dropped.extend(job.removed)
+        await asyncio.to_thread(self.site.forget, _InBroker(self.capp, self.site.admin_file))
+        if job.error:
+            raise job.error
+        if job.done.left and not job.removed:
+            raise BadInputError("every selected task was skipped")
+        return ""
+
+    def affected(self) -> list[str]:
+        """Return the number of tasks that a job has retried or dropped, and their ids or, if many, names."""
+        if not self._job:
+            return []
+        removed = self._job.removed
+        names = sorted(set(removed.values()))[:_PAGE_SIZE]
+        return [f"count={len(removed)}", *(removed if len(removed) <= _PAGE_SIZE else names)]
+
+
+@dataclass(frozen=True)
+class _InBroker:
+    """Counts the failures in the broker. Equal instances share an entry of `Site.cached`."""
+
+    app: Celery
+    file: ClusterFile = field(compare=False)
+
+    def __call__(self) -> tuple[int, int, int] | None:
+        """Return `jobs.lengths`, and the lowest number of those messages that the history lacks."""
+        if not (kept := lengths(self.app, self.file)):
+            return None
+        listed = HISTORY.count(Filter(state="FAILURE", kept=True), sum(kept))
+        return *kept, sum(kept) - listed
 
 
 def _utc(seconds: float) -> str:

@@ -40,6 +40,9 @@ _CONDITIONS: Final = {
     "received_until": f"updated + 1.0 * received / {schema.TICKS} <= :received_until",
     "error_class": "error_class = :error_class",
     "rerun": "rerun",
+    "kept": f"""state = {_FAILURE} AND json_extract(details, '$.discarded') IS NULL
+        AND outcome IS NOT {schema.CODES[State.IGNORED]}
+        AND (outcome IS NOT {_FAILURE} OR node != '' OR json_extract(details, '$.dead'))""",
     "failed_since": "failed >= :failed_since",
     # Of an earlier attempt, value 0 is the outcome and value 6 the end.
     "failed_until": f"""(failed < :failed_until OR EXISTS (
@@ -90,6 +93,8 @@ class Filter:
     """The class of the latest error of a task that has failed. With `name`, it selects an `ErrorGroup`."""
     rerun: bool = False
     """Whether the task was delivered again after its node or process had died while running it."""
+    kept: bool = False
+    """Whether it is `Task.is_kept`."""
 
 
 class Stale(NamedTuple):
@@ -98,6 +103,14 @@ class Stale(NamedTuple):
     id: str
     node: str
     updated: float
+
+
+class Kept(NamedTuple):
+    """Identifies the message of a failed task."""
+
+    sent: float | None
+    is_dead: bool
+    """Whether it is in the queue of dead letters, and not in that of failed tasks."""
 
 
 class ErrorGroup(NamedTuple):
@@ -193,12 +206,13 @@ class History:
         query = f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY {order} DESC"
         return self._select(query, limit=limit, offset=offset, **values)
 
-    def ids(self, wanted: Filter, limit: int = -1) -> list[str]:
-        """Return the ids of all tasks that match at one moment, in no order. A million take 100 MB."""
-        source, values = _selection(wanted)
-        with self._connect() as database:
-            rows = database.execute(f"SELECT id FROM {source} LIMIT :limit", values | {"limit": limit})
-            return [schema.unpack_id(task_id) for (task_id,) in rows]
+    def kept(self, wanted: Filter, limit: int = -1) -> dict[str, Kept]:
+        """Return the matching tasks that can be retried at one moment, by id. 100,000 take 25 MB."""
+        source, values = _selection(replace(wanted, kept=True))
+        sent = f"iif(outcome = {_FAILURE}, updated + 1.0 * published / {schema.TICKS}, NULL)"
+        query = f"SELECT id, {sent}, json_extract(details, '$.dead') FROM {source} LIMIT :limit"
+        rows = self._rows(query, limit=limit, **values)
+        return {schema.unpack_id(task_id): Kept(at, bool(is_dead)) for task_id, at, is_dead in rows}
 
     def count(self, wanted: Filter, limit: int = 10_000) -> int:
         """Return the number of matching tasks, up to ``limit``; -1 counts all."""

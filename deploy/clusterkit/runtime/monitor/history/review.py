@@ -18,6 +18,7 @@ from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, UNFINISHED, Doubt
 
 if TYPE_CHECKING:
+    from collections import deque
     from collections.abc import Callable, Iterable
 
     from redis import Redis
@@ -38,6 +39,8 @@ class Cluster(Protocol):
     """The cluster whose tasks the history has."""
 
     store: Redis
+    dropped: deque[str]
+    """The ids of the failed tasks whose messages were dropped. The review removes them."""
 
     def empty_queues(self) -> list[str]:
         """Return the task queues known to have no ready message, and `DELAYED` if no task is delayed."""
@@ -64,6 +67,7 @@ class Review:
         until = self._history.coverage().until
         self._of_store(self._until - CLOCK_TOLERANCE)
         self._until = until
+        self._revise((cluster.dropped.popleft() for _ in range(min(len(cluster.dropped), _MOST))), _discard)
         if gap := max((gap.until for gap in self._history.gaps() if gap.until <= until), default=0):
             doubtful = self._history.stale(UNFINISHED, before=gap, limit=_MOST)
             self._revise((task.id for task in doubtful), lambda task: task.note_gap(gap))
@@ -136,3 +140,8 @@ class Review:
                 for task in tasks:
                     change(task)
                     stored[task.id].update(task)
+
+
+def _discard(task: Task) -> None:
+    if task.is_kept and task.attempts:
+        task.attempts[-1].discarded = True

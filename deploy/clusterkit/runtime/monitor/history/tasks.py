@@ -117,6 +117,17 @@ class Task:
         return (self.due or 0) > time.time()
 
     @property
+    def is_kept(self) -> bool:
+        """Whether it has failed, and the broker should have its message for a retry."""
+        if self.state is not State.FAILURE or not self.attempts:
+            return self.state is State.FAILURE
+        last = self.attempts[-1]
+        if last.discarded or last.state is State.IGNORED:
+            return False
+        # A step that failed without a node was never sent.
+        return last.state is not State.FAILURE or bool(last.node) or last.dead
+
+    @property
     def node(self) -> str:
         """The node of the last attempt."""
         return self.attempts[-1].node if self.attempts else ""

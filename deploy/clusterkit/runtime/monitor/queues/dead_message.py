@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 from dataclasses import dataclass, replace
@@ -12,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
-from clusterkit.runtime.contract.headers import RELEASE, SENT, UNREADABLE, extended
+from clusterkit.runtime.contract.headers import RELEASE, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from clusterkit.runtime.core.store.rejections import Rejection
     from clusterkit.runtime.monitor.queues.messages import Message
@@ -44,16 +43,14 @@ class Source:
 
     queue: str
     noun: str
-    name: str
-    """Its name in the URL of Flower's Failures page."""
 
     def command(self, verb: str) -> str:
         """Return the subcommand that applies ``verb`` to these messages, such as "failed list --dead"."""
         return f"failed {verb} --dead" if self == DEAD else f"failed {verb}"
 
 
-DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter", "dead")
-FAILURES: Final = Source(FAILED, "failed task", "failed")
+DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter")
+FAILURES: Final = Source(FAILED, "failed task")
 
 
 class Reason(StrEnum):
@@ -141,15 +138,6 @@ class DeadLetter:
         )
 
     @property
-    def key(self) -> str:
-        """14 hex digits that identify this call. A resent task that fails again has another key.
-
-        Two copies of one failed call share the key. 65,535 keys fit in the proxy's 1 MiB request limit.
-        """
-        identity = self.fingerprint, str(self.message.headers.get(SENT) or self.died), self.times
-        return hashlib.sha256(ascii(identity).encode()).hexdigest()[:14]
-
-    @property
     def release(self) -> str:
         """The id of the release that ran a failed task. A dead letter has none."""
         return self.failure.release if self.failure else ""
@@ -204,19 +192,6 @@ class DeadLetter:
 
         payload = _payload(rejections.as_received(self.message).body)
         return payload[-1] if isinstance(payload, list) and len(payload) == _BODY_PARTS else payload
-
-    def summary(self, shared: Callable[[str], str]) -> Self:
-        """Return a copy with only what a list shows. ``shared`` returns one object for equal texts."""
-        sent = self.message.headers.get(SENT)
-        headers = {SENT: shared(str(sent or "")), RELEASE: shared(_text(self.message.headers.get(RELEASE)))}
-        message = type(self.message)(b"", {}, headers)
-        failure = self.failure and Failure(
-            **{name: shared(value) for name, value in vars(self.failure).items()}
-        )
-        texts: dict[str, Any] = {
-            name: shared(getattr(self, name)) for name in ("name", "task", "id", "queue", "arguments")
-        }
-        return replace(self, message=message, failure=failure, **texts)
 
     def to_json(self, *, redact: bool, whole: bool = False) -> dict[str, Any]:
         """Return a JSON-serializable dict. ``whole`` adds the traceback, or a dead letter's raw message.

@@ -202,15 +202,8 @@ class Reader:
 class SoleReader(Reader):
     """A `Reader` that must be the queue's only consumer, and waits up to 10 s for others to finish.
 
-    Otherwise it would miss the unacknowledged messages that another consumer holds. ``announce`` is called
-    before each attempt, to make Flower's background read give way (`replay.announce`).
+    Otherwise it would miss the unacknowledged messages that another consumer holds.
     """
-
-    def __init__(
-        self, connection: Connection, queue: str, announce: Callable[[], None] = lambda: None
-    ) -> None:
-        super().__init__(connection, queue)
-        self._announce = announce
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
@@ -219,7 +212,7 @@ class SoleReader(Reader):
         while not self._take_turn():
             if time.monotonic() > deadline:
                 raise BadInputError(
-                    f"queue {self._queue} is in use by another command, or by a retry or delete in Flower",
+                    f"queue {self._queue} is in use by another command, or by a retry or drop in Flower",
                     next_step="wait for that to finish, then try again",
                 )
             time.sleep(random.uniform(0.05, _POLL_INTERVAL))  # noqa: S311 - separates two readers
@@ -227,7 +220,6 @@ class SoleReader(Reader):
 
     def _take_turn(self) -> bool:
         """Try to become the queue's only consumer, and return whether that succeeded."""
-        self._announce()
         with _must_exist(self._queue):
             before = self._channel.queue_declare(self._queue, passive=True)
         if before.consumer_count:

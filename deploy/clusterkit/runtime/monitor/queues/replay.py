@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import uuid
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime.contract import parameters, publish_ids, store_keys
+from clusterkit.runtime.contract import parameters, publish_ids
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -52,18 +51,6 @@ CHORDS_STAY_FAILED: Final = (
 )
 
 Report = Callable[[str], None]
-
-
-def announce(file: ClusterFile, queue: str) -> None:
-    """Make Flower stop reading ``queue``, and treat its list as outdated (docs/decisions/0036).
-
-    If the result store is unreachable, the caller waits for Flower as for any other reader.
-    """
-    with (
-        contextlib.suppress(redis.exceptions.RedisError),
-        store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store,
-    ):
-        store.set(store_keys.READERS + queue, uuid.uuid4().hex)
 
 
 def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from clusterkit.ops.queues import dead_letters, transport
+from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.runtime.contract import counters, pauses
@@ -19,14 +19,16 @@ from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.flower import tasks
 from clusterkit.runtime.monitor.flower.access import Person
-from clusterkit.runtime.monitor.flower.failures import FailuresPage
+from clusterkit.runtime.monitor.flower.jobs import Job
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.flower.stack import StackPage
+from clusterkit.runtime.monitor.history.queries import Kept
 from clusterkit.runtime.monitor.queues import pausing
-from clusterkit.runtime.monitor.queues.dead_message import DEAD, Selection
+from clusterkit.runtime.monitor.queues.dead_message import DEAD
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 
@@ -53,7 +55,7 @@ def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         page.application = SimpleNamespace(capp=session.operator_app(live.model))
         page.current_user = Person("ann", may_act=True)
         page.get_body_argument = page.get_query_argument = arguments.get
-        page.get_argument = lambda name, default, **_: arguments.get(name, default)
+        page.request = SimpleNamespace(body_arguments=arguments)
         return page
 
     return opened
@@ -81,20 +83,20 @@ def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
     assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
 
 
-def test_a_deletion_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
+def test_a_drop_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
     live: LiveCluster, store: Any, open_page: OpenPage
 ) -> None:
     with transport.connected(live.model) as connection:
         connection.Producer().publish(
             [[], {}, {}], routing_key=DEAD.queue, headers={"id": "real-id", "task": "tasks.real"}
         )
-    ((_, letter),) = eventually(
-        lambda: list(dead_letters.read(live.model, Selection(source=DEAD), print)), what="it is queued"
-    )
-    form = {"do": "drop", "source": DEAD.name, "confirmed": "yes", "keys": f"{letter.key} gone"}
-    page = open_page(FailuresPage, form | {"names": "other-id", "task": "tasks.other"})
+    eventually(lambda: live.waiting(DEAD.queue), what="it is queued")
+    kept = dict.fromkeys(["real-id", "gone"], Kept(None, is_dead=True))
+    tasks._asked["key"] = Job(is_retry=False, tasks=kept)
+    page = open_page(tasks.TasksPage, {"drop": "other-id", "confirmed": "yes", "job": "key"})
     asyncio.run(page._audited(asyncio.run(page.action())))
-    assert json.loads(store.lindex(AUDIT, -1))["command"] == f"page: {DEAD.command('drop')} count=1 real-id"
+    tasks._started.clear()
+    assert json.loads(store.lindex(AUDIT, -1))["command"] == "page: failed drop count=1 real-id"
 
 
 def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: LiveCluster, store: Any) -> None:

@@ -51,8 +51,9 @@ def ended(task_id: str, *outcomes: tuple[State, float], **fields: Any) -> Task:
 
 def ids(history: History, text: str = "", **conditions: Any) -> list[str]:
     wanted = Filter(text, **conditions)
-    listed = [task.id for task in history.search(wanted, limit=-1)]
-    assert sorted(history.ids(wanted)) == sorted(listed)
+    tasks = history.search(wanted, limit=-1)
+    listed = [task.id for task in tasks]
+    assert history.kept(wanted).keys() == {task.id for task in tasks if task.is_kept}
     assert history.count(wanted) == len(listed)
     return listed
 
@@ -283,3 +284,23 @@ def test_the_first_failure_is_found_after_three_periods_at_the_size_limit(path: 
         == ids(history, state="FAILURE")
         == [f"task-{n}" for n in range(recorded - 100, -1, -100)]
     )
+
+
+def test_the_query_and_the_task_agree_on_whose_message_is_kept(path: Path) -> None:
+    def task(task_id: str, state: State = State.FAILURE, node: str = "a@one", **fields: Any) -> Task:
+        attempt = Attempt(state, node, sent=THEN - 1, ended=THEN, **fields)
+        return Task(task_id, updated=THEN, attempts=[attempt], stored="" if task_id == "ok" else "FAILURE")
+
+    tasks = [
+        task("failed"),
+        task("dead", node="", dead=True),
+        task("no event", State.STARTED),
+        task("unsent", node=""),
+        task("dropped", discarded=True),
+        task("ignored", State.IGNORED),
+        task("ok", State.SUCCESS),
+    ]
+    history = store(path, tasks)
+    assert len(ids(history)) == len(tasks)
+    expected = {"failed": (THEN - 1, False), "dead": (THEN - 1, True), "no event": (None, False)}
+    assert history.kept(Filter()) == expected

@@ -1,4 +1,4 @@
-"""Bulk actions on Flower's Failures page, and the list behind it."""
+"""Retrying and dropping failed tasks on Flower's Tasks page."""
 
 from __future__ import annotations
 
@@ -7,21 +7,19 @@ import json
 import os
 import re
 import signal
-import threading
 import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 from celery import Celery
 from playwright.sync_api import Page
 
+from clusterkit.ops.config import alerts
 from clusterkit.ops.queues import dead_letters, transport
-from clusterkit.ops.queues.dump import dump
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import configure
@@ -29,11 +27,10 @@ from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.store_keys import READERS
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.builtin import drill
-from clusterkit.runtime.errors import ClusterkitError
-from clusterkit.runtime.monitor.flower import failure_index
-from clusterkit.runtime.monitor.flower.failure_index import Index, Job
+from clusterkit.runtime.monitor.flower.jobs import Job
+from clusterkit.runtime.monitor.history.queries import Kept
 from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, DeadLetter, Selection
 from clusterkit.runtime.monitor.queues.messages import Publisher
@@ -96,45 +93,78 @@ def failing(cluster: LocalCluster, app: Celery) -> Iterator[Failing]:
 
 
 @pytest.fixture(scope="module")
-def page(cluster: LocalCluster) -> Iterator[Page]:
+def page(cluster: LocalCluster, app: Celery) -> Iterator[Page]:
     password = secrets.of(cluster.model).flower["admin"]
     with browser.opened(f"http://127.0.0.1:{cluster.model.ports.flower}", "admin", password) as tab:
+
+        def is_recording() -> bool:
+            app.send_task("tasks.probes.echo", ["hello"]).get(timeout=WAIT_TIMEOUT)
+            return "tasks.probes.echo" in tab.request.get("/tasks?search=hello").text()
+
+        eventually(is_recording, what="the history records", cluster=cluster, every=1)
+        errors: list[str] = []
+        tab.on("pageerror", lambda error: errors.append(error.message))
         yield tab
+    assert not errors
 
 
 @pytest.fixture(scope="module")
 def flower(cluster: LocalCluster) -> tuple[Celery, ClusterFile]:
-    """The app and the credentials with which Flower uses an `Index`."""
+    """The app and the credentials with which Flower runs a `Job`."""
     own, retry = (ClusterFile.load(cluster.home / "flower" / name) for name in ("cluster.json", "retry.json"))
     return join(configure(Celery(set_as_current=False)), own), retry
 
 
 def show(page: Page, query: str, number: int) -> None:
-    """Open the page until ``number`` failed tasks match ``query``."""
+    """Open the view Failed until ``number`` tasks that can be retried match ``query``."""
 
     def is_listed() -> bool:
-        page.goto(f"/failures?{query}")
-        if not number:
-            return bool(page.get_by_text("No failed tasks").count())
+        page.goto(f"/tasks?state=failed&{query}")
         return bool(page.get_by_role("button", name=f"Retry all {number:,}", exact=True).count())
 
     eventually(is_listed, what=f"{number} match {query}", every=0.5)
 
 
-@pytest.mark.parametrize("number", [55, pytest.param(5_000, marks=pytest.mark.long)])
-def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
+@pytest.mark.gate
+def test_goes_from_the_overview_to_a_burst_and_retries_all_of_it(page: Page, failing: Failing) -> None:
+    """The worker is stopped during the retry, so the tasks wait instead of failing again."""
+    number, cluster = 55, failing.cluster
     failing.send(range(number))
-    show(page, f"search={failing.mark}", number)
-    page.get_by_role("link", name=f"Failed tasks ({number:,})").wait_for()
-    boxes = page.get_by_role("table", name="Messages").get_by_role("checkbox")
-    assert boxes.count() == 50
-    with page.expect_navigation():
-        page.get_by_role("link", name="Oldest").click()
-    assert boxes.count() == (number % 50 or 50)
-    page.get_by_role("button", name="Retry all").click()
-    page.get_by_role("heading", name=f"Retry {number:,} failed tasks?").wait_for()
-    form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
-    form |= {"confirmed": "yes"}
+    burst = page.get_by_label("What happened").get_by_role("link", name=f"{number} failures")
+    eventually(lambda: page.goto("/") and burst.count(), what="the Overview names the burst", every=1)
+    with cluster.without("worker-default"):
+        burst.click()
+        page.get_by_role("link", name=f"Failed {number}").wait_for()
+        browser.check_layout(page, "tasks-burst")
+        incident = page.url
+        page.get_by_role("button", name=f"Retry all {number}").click()
+        page.get_by_text(f"{number} TaskMemoryError in {drill.DRILL}").wait_for()
+        assert "is not resumed" in page.locator(".kit-confirm").inner_text()
+        browser.confirm(page, "Retry")
+        page.goto("about:blank")
+        eventually(lambda: cluster.waiting("default") == number, what="the retry goes on without the page")
+        page.goto(incident)
+        page.get_by_text(f"Finished. Retried {number} of {number}.").wait_for()
+        page.get_by_role("link", name=f"Waiting {number}").wait_for()
+        assert f"{number} tasks." in page.locator("#summary").inner_text()
+        assert not page.get_by_role("button", name="Retry all").count()
+    failing.wait_for(number)
+    assert failing.runs() == dict.fromkeys(range(number), 2)
+    page.goto("/audit")
+    page.get_by_text(f"failed retry count={number} {drill.DRILL}").wait_for()
+
+
+@pytest.mark.parametrize("number", [5, pytest.param(5_000, marks=pytest.mark.long)])
+def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
+    def ask() -> dict[str, Any]:
+        show(page, f"search={failing.mark}", number)
+        page.get_by_role("button", name="Retry all").click()
+        page.get_by_role("heading", name=f"Retry {number:,} failed tasks?").wait_for()
+        fields = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
+        return {**fields, "confirmed": "yes"}
+
+    failing.send(range(number))
+    in_another_tab, form = ask(), ask()
     failing.send(range(number, number + 1))  # matches the search, but was not confirmed
     with busy(failing.app, "io") if number > 100 else contextlib.nullcontext():
         started = time.monotonic()
@@ -142,107 +172,67 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
         assert page.request.post(page.url, form=form).ok, "a double click"
         finished = page.get_by_text(f"Finished. Retried {number:,} of {number:,}.")
         finished.wait_for(timeout=(WAIT_TIMEOUT + number / 5) * 1_000)
-        MEASUREMENTS.append(f"Failures page: {number:,} retried in {time.monotonic() - started:.0f} s")
+        MEASUREMENTS.append(f"Tasks page: {number:,} retried in {time.monotonic() - started:.0f} s")
         failing.wait_for(number + 1)
-    # Flower forgets the tokens when it restarts. The tasks have failed again, under other keys.
-    assert page.request.post(page.url, form=form | {"token": failing.mark}).ok
-    page.reload()
-    page.get_by_text(f"Finished. Retried 0 of {number:,}. {number:,} had already left the queue.").wait_for()
+    assert "has expired or was used" in page.request.post(page.url, form=form | {"token": "new"}).text()
+    assert page.request.post(page.url, form=in_another_tab).ok
+    page.get_by_text(f"Finished. Retried 0 of {number:,}. {number:,} had no message").wait_for()
     assert failing.runs() == dict.fromkeys(range(number), 2) | {number: 1}
 
 
-def test_filters_and_deletes_a_selection_and_a_group(page: Page, failing: Failing) -> None:
+@pytest.mark.gate
+def test_drops_a_selection_and_a_group(page: Page, failing: Failing) -> None:
     failing.send(range(4))
     other = failing.app.send_task("tasks.probes.fail", [failing.mark])
     failing.wait_for(5)
     first, second, *rest = failing.kept()
-    show(page, f"release={first.release}&since=1h", 5)
-    browser.check_layout(page, "failures-bulk")
-    show(page, "release=other", 0)
-    show(page, "until=1h", 0)
-    page.goto("/failures?since=soon")
-    page.get_by_text("Since 'soon' is neither an age nor a time").wait_for()
-    assert "--since" not in page.content(), "the page has no options"
-
-    show(page, "", 5)
+    show(page, f"search={failing.mark}&release={first.release}&since=1h", 5)
+    browser.check_layout(page, "tasks-failed")
+    assert first.id not in page.request.get("/tasks?release=other").text()
     for result in (first, second):
         page.get_by_role("checkbox", name=result.id).check()
-    page.get_by_role("button", name="Delete selected").click()
-    browser.confirm(page, "Delete")
-    page.get_by_text("Finished. Deleted 2 of 2.").wait_for()
+    page.get_by_role("button", name="Drop selected").click()
+    browser.confirm(page, "Drop")
+    page.get_by_text("Finished. Dropped 2 of 2.").wait_for()
     assert [letter.id for letter in failing.kept()] == [letter.id for letter in rest]
 
-    show(page, "", 3)
+    show(page, f"search={failing.mark}", 3)
+    assert page.get_by_text("No message", exact=True).count() == 2
     group = page.get_by_role("table", name="Counts by error").locator("tr", has_text="MemoryError")
-    group.get_by_role("button", name="Delete group").click()
-    browser.confirm(page, "Delete")
+    group.get_by_role("button", name="Drop group").click()
+    browser.confirm(page, "Drop")
     failing.wait_for(1)
     assert [letter.id for letter in failing.kept()] == [other.id]
 
 
-def test_a_list_says_that_it_may_be_outdated_after_a_command_or_a_drop_by_the_broker(
-    failing: Failing, flower: tuple[Celery, ClusterFile], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(failure_index, "_FEW", 1)
-    index = Index(FAILURES)
+def test_retries_and_drops_a_dead_letter(page: Page, failing: Failing) -> None:
+    task_id = failing.app.send_task("no.such.task", [failing.mark], queue="default").id
+    for attempts, verb in enumerate(("Retry", "Drop"), 1):
+        shown = page.get_by_text("dead-lettered", exact=True)
+        eventually(
+            lambda: page.goto(f"/task/{task_id}") and shown.count() == attempts,  # noqa: B023
+            what="it is a dead letter",
+            every=0.5,
+        )
+        assert "no.such.task" in page.request.get(f"/{alerts.LINKS['ClusterkitDeadLetters']}").text()
+        page.get_by_role("button", name=verb).click()
+        browser.confirm(page, verb)
+        page.get_by_text(re.compile(rf"Finished\. {verb[:4]}\w+ 1 of 1\.")).wait_for()
+    assert not dead_letters.count(failing.cluster.model)
 
-    def read(number: int) -> None:
-        def is_current() -> bool:
-            failing.wait_for(number)
-            listed = index.look(*flower, WAIT_TIMEOUT).messages
-            index._cost = 1e6  # no further read is due
-            failing.wait_for(number)
-            return len(listed or ()) == number and "out of date" not in index.look(*flower).note
 
-        eventually(is_current, what=f"the list has {number} messages")
-
-    failing.send(range(3))
-    read(3)
-    dead_letters.replay(failing.cluster.model, Selection(source=FAILURES), force=True, report=print)
-    failing.wait_for(3)  # the same length, with other messages
-    assert "out of date" in index.look(*flower).note
-    read(3)
-    failing.store.delete(READERS + FAILED)  # as a failover may
-    assert "out of date" in index.look(*flower).note
-    read(3)
+def test_counts_the_messages_that_the_history_lacks(page: Page, failing: Failing) -> None:
+    failing.send(range(1))
+    show(page, f"search={failing.mark}", 1)
+    (letter,), listed = failing.kept(), page.request.get("/tasks?state=failed&limit=1000&format=json").json()
+    # The history does not know that the messages of earlier tests were purged.
+    number = sum(task["is_retryable"] for task in listed["listing"]["tasks"]) + 2
     with transport.connected(failing.cluster.model) as connection:
-        connection.default_channel.basic_get(FAILED, no_ack=True)
-    failing.wait_for(2)
-    assert "out of date" in index.look(*flower).note
-    read(2)
-    monkeypatch.setattr(failure_index, "_MAX_TEXT", 100)
-    with pytest.raises(ClusterkitError, match="MiB of errors and arguments"):
-        eventually(lambda: not index.look(*flower, WAIT_TIMEOUT), what="the list is refused")
-
-
-@pytest.mark.parametrize("command", ["list", "dump"])
-def test_the_background_read_gives_way_to_a_command(
-    failing: Failing,
-    flower: tuple[Celery, ClusterFile],
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    command: str,
-) -> None:
-    failing.send(range(3))
-    before, summary, reading = [letter.id for letter in failing.kept()], DeadLetter.summary, threading.Event()
-    token, index = failing.store.get(READERS + FAILED), Index(FAILURES)
-
-    def held(*arguments: Any) -> Any:
-        reading.set()
-        eventually(lambda: failing.store.get(READERS + FAILED) != token, what="a command is waiting")
-        return summary(*arguments)
-
-    monkeypatch.setattr(failure_index, "_FEW", 1)
-    monkeypatch.setattr(DeadLetter, "summary", held)
-    failing.wait_for(3)
-    assert index.look(*flower).messages is None, "a view does not wait for the read"
-    assert reading.wait(WAIT_TIMEOUT)
-    if command == "dump":
-        assert dump(failing.cluster.model, FAILED, tmp_path / "failed", lambda _: None) == len(before)
-    else:
-        assert [letter.id for letter in failing.kept()] == before
-    index._reading.join(WAIT_TIMEOUT)
-    assert index.messages is None, "the read was abandoned"
+        for _ in range(number):
+            copy = replace(letter.message, headers=letter.message.headers | {"id": str(uuid.uuid4())})
+            connection.default_channel.basic_publish_confirm(copy.to_publish(), FAILED, FAILED)
+    page.get_by_text(re.compile(rf"keeps {number + 1:,} failed tasks[\s\S]*lacks at least")).wait_for()
+    browser.check_layout(page, "tasks-unlisted")
 
 
 def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
@@ -250,10 +240,8 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
 ) -> None:
     failing.send(range(3))
     first, *rest = failing.kept()
-    job, publish = (
-        Job(is_retry=True, keys=frozenset(letter.key for letter in (first, *rest))),
-        Publisher.publish,
-    )
+    tasks = {letter.id: Kept(letter.message.headers[SENT], is_dead=False) for letter in (first, *rest)}
+    job, publish = Job(is_retry=True, tasks=tasks), Publisher.publish
 
     def once(*arguments: Any, **options: Any) -> None:
         if job.seen:
@@ -261,12 +249,10 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
         publish(*arguments, **options)
 
     monkeypatch.setattr(Publisher, "publish", once)
-    Index(FAILURES).run(*flower, job)
+    job.run(*flower, lambda _: None)
     assert (job.done.number, "ConnectionResetError" in str(job.error)) == (1, True)
-    eventually(
-        lambda: sum(letter.key not in job.keys for letter in failing.kept()), what="the first fails again"
-    )
-    assert {letter.key for letter in rest} <= {letter.key for letter in failing.kept()}
+    failing.wait_for(3)
+    assert failing.runs().total() == 4
 
 
 def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
@@ -292,10 +278,10 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(
 ) -> None:
     number = 1_000
     failing.send(range(number))
-    show(page, "", number)
+    show(page, f"search={failing.mark}", number)
     page.get_by_role("button", name="Retry all").click()
     browser.confirm(page, "Retry")
-    page.get_by_text(re.compile(r"Running\. Retried [1-9]")).wait_for()
+    page.get_by_text(re.compile(r"In progress\. Retried [1-9]")).wait_for()
     os.kill(cluster.pid_of("flower"), stop)
     page.goto("about:blank")
     eventually(lambda: cluster.waiting(FAILED) >= number, what="the retried tasks have failed again")

@@ -1,0 +1,161 @@
+"""Retries or drops the messages of failed tasks in the background (docs/decisions/0060).
+
+The history says which tasks are meant. Only a job reads the queues, to find the messages of those tasks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import threading
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from amqp.exceptions import AMQPError
+from kombu.exceptions import OperationalError
+
+from clusterkit.runtime.contract.attempts import number
+from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.monitor.flower.page import explained
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, DeadLetter, Source
+from clusterkit.runtime.monitor.queues.messages import Publisher, SoleReader, check_delivery_limit, declared
+from clusterkit.runtime.monitor.queues.replay import CHORDS_STAY_FAILED, Destination, Replayed, Results
+from clusterkit.runtime.util.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from celery import Celery
+    from kombu import Connection
+
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
+    from clusterkit.runtime.monitor.history.queries import Kept
+
+logger = logging.getLogger(__name__)
+
+_CONNECT_TIMEOUT: Final = 10.0  # seconds
+#: Seconds by which the history may round the time at which a message was sent.
+_ROUNDING: Final = 1e-5
+_acting: Final = threading.Lock()
+
+
+@dataclass(eq=False)
+class Job:
+    """A retry or drop of ``tasks``, which are keyed by id, and its progress."""
+
+    is_retry: bool
+    tasks: dict[str, Kept]
+    seen: set[str] = field(default_factory=set)
+    removed: dict[str, str] = field(default_factory=dict)
+    """The name of each task that was retried or dropped, by its id."""
+    done: Replayed = field(default_factory=Replayed)
+    warnings: list[str] = field(default_factory=list)
+    error: ClusterkitError | None = None
+    ended: float = 0.0
+
+    def run(self, app: Celery, file: ClusterFile, query: Callable[[str], Any]) -> None:
+        """Carry out this job after all earlier jobs. A message is removed once its copy is confirmed.
+
+        ``file`` has the credentials of the user `retry`. ``query`` requests a path of RabbitMQ's HTTP API.
+        """
+        sources = {DEAD if task.is_dead else FAILURES for task in self.tasks.values()}
+        try:
+            with _acting, Results(file, self.warnings.append) as results:
+                for source in sources:
+                    check_delivery_limit(query, file.vhost, source.queue)
+                    self._read(source, app, file, results)
+        except ClusterkitError as error:
+            self.error = copy.copy(error)  # without the traceback, which would keep the messages in memory
+        except Exception as error:
+            logger.exception("cannot read a queue of failures")
+            self.error = ClusterkitError(f"unexpected {type(error).__name__}", next_step="see Flower's log")
+        self.ended = time.time()
+
+    def _read(self, source: Source, app: Celery, file: ClusterFile, results: Results) -> None:
+        with (
+            _connected(app, file) as connection,
+            _connected(app, file) as publishing,
+            SoleReader(connection, source.queue) as reader,
+        ):
+            publisher, unread = Publisher(publishing, file), reader.ready
+            for message in reader.messages(reader.ready):
+                if not threading.main_thread().is_alive():  # Flower waits for this thread
+                    raise ClusterkitError("Flower is stopping")
+                unread -= 1
+                # Parsing takes most of a read's time. Only message protocol 1 has the id in the body.
+                if isinstance(task_id := message.headers.get("id"), str) and task_id not in self.tasks:
+                    continue
+                if not self._is_confirmed(dead := DeadLetter.of(message)):
+                    continue
+                # Flower does not know the release's tasks. A worker dead-letters an unknown one.
+                destination = Destination({dead.task}, file.queues)
+                if not self.is_retry:
+                    reader.remove(dead.message)
+                if not self.is_retry or results.replay(dead, destination, publisher, reader, self.done):
+                    self.removed[dead.id] = dead.task
+                self.seen.add(dead.id)
+        if unread:
+            self.warnings.append(
+                f"The newest {unread:,} {source.noun}s were not read: the queue is too long."
+            )
+
+    def _is_confirmed(self, dead: DeadLetter) -> bool:
+        """Return whether ``dead`` is one of the tasks, and not the failure of a later retry."""
+        if dead.id not in self.tasks:
+            return False
+        confirmed, sent = self.tasks[dead.id].sent, number(dead.message.headers.get(SENT))
+        return not confirmed or not sent or sent <= confirmed + _ROUNDING
+
+    def progress(self) -> dict[str, Any]:
+        """Return the variables of the job's banner. Any thread may call this."""
+        done, seen, total = self.done, len(self.seen), len(self.tasks)
+        counts = {
+            "removed without a retry: already succeeded after a redelivery.": done.succeeded,
+            "had no message in the broker.": total - seen if self.ended and not self.error else 0,
+            **{f"skipped (use the command line): {why}.": count for why, count in dict(done.left).items()},
+        }
+        sent = min(sum(dict(done.queues).values()), seen)  # a task can have two messages
+        texts = [f"Retried {sent:,} of {total:,}." if self.is_retry else f"Dropped {seen:,} of {total:,}."]
+        texts += [f"{count:,} {what}" for what, count in counts.items() if count]
+        texts += [f"{counted(len(done.chords), 'chord')} {CHORDS_STAY_FAILED}"] if done.chords else []
+        texts += self.warnings
+        texts += [f"Stopped; the rest are still kept: {explained(self.error)}"] if self.error else []
+        return {
+            "text": " ".join(texts),
+            "share": seen / total,
+            "is_running": not self.ended,
+            "is_ok": seen == total and not (self.error or done.left or self.warnings),
+            "ended": time.strftime("(%H:%M:%S UTC)", time.gmtime(self.ended)) if self.ended else "",
+        }
+
+
+def lengths(app: Celery, file: ClusterFile) -> tuple[int, int] | None:
+    """Return the numbers of failed tasks and dead letters in the broker, without reading any.
+
+    Return None while a queue has a reader, because the broker does not count the messages that it holds.
+    """
+    with _connected(app, file) as connection:
+        failed, dead = (declared(connection, source.queue) for source in (FAILURES, DEAD))
+        connection.close()  # or the broker logs a warning for each view
+    return (
+        None if failed.consumer_count or dead.consumer_count else (failed.message_count, dead.message_count)
+    )
+
+
+@contextlib.contextmanager
+def _connected(app: Celery, file: ClusterFile) -> Iterator[Connection]:
+    connection = app.connection_for_write(file.broker_url, heartbeat=0)
+    try:
+        connecting.connect(connection, _CONNECT_TIMEOUT)
+        yield connection
+    except (OSError, AMQPError, OperationalError) as error:
+        raise ClusterUnreachableError(
+            f"the broker is not responding, or denied access: {error!r}",
+            next_step="check clusterkit cluster status; clusterkit cluster up restores Flower's permissions",
+        ) from error
+    finally:
+        connection.collect()  # requeues the messages that were read
