@@ -153,7 +153,7 @@ def test_task_search_finds_a_task_by_its_argument(compose: Any) -> None:
     def is_found() -> bool:
         compose.client("submit.py", "tasks.probes.echo", '["sought"]', "--wait")
         command = [ROOT / ".venv/bin/clusterkit", "task", "search", "sought", "--cluster", compose.directory]
-        return "SUCCESS" in subprocess.check_output(command, cwd=ROOT, env=ENVIRONMENT, text=True)
+        return "SUCCEEDED" in subprocess.check_output(command, cwd=ROOT, env=ENVIRONMENT, text=True)
 
     eventually(is_found, what="the history has the task")
 

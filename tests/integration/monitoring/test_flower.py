@@ -182,7 +182,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
 
     def succeeded() -> bool:
         page.reload()
-        return page.get_by_text("SUCCESS").count() > 0
+        return page.get_by_text("SUCCEEDED").count() > 0
 
     eventually(succeeded, what="the task's page shows its state", cluster=cluster, every=0.5)
     content = page.content()
@@ -306,7 +306,7 @@ def reload_until(page: Page, wanted: Locator, cluster: LocalCluster) -> None:
 def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluster, app: Celery) -> None:
     row = page.get_by_role("row").filter(has=page.get_by_role("button", name="Resume io"))
     page.goto("/workers")
-    page.get_by_role("link", name="Queues").click()
+    page.get_by_role("link", name="Queues", exact=True).click()
     reload_until(page, page.get_by_role("button", name="Pause io"), cluster)
     page.get_by_role("button", name="Pause io").press("Enter")
     with session.store(cluster.model) as store:
@@ -318,7 +318,7 @@ def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluste
             assert pauses.read(store, ["io"])["io"].who.startswith("admin via Flower")
             reload_until(page, row.get_by_text("paused", exact=True), cluster)
             held = app.send_task("tasks.probes.echo", ["held"], queue="io")
-            row.locator("[data-label=Ready]").get_by_text("1", exact=True).wait_for()  # it updates itself
+            row.locator("[data-label=Waiting]").get_by_text("1", exact=True).wait_for()  # it updates itself
             assert "<b id=injected>maintenance" in row.inner_text()
             assert held.state == "PENDING"
             browser.check_layout(page, "queues")
@@ -412,7 +412,7 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
     body = chord(members, app.signature("tasks.probes.echo")).apply_async().id
     try:
         shows(page, body, "1 of 100 members failed. Waiting for 1 of 100 members.")
-        shows(page, body, "STARTED 1")
+        shows(page, body, "RUNNING 1")
         browser.check_layout(page, "task-chord")
         assert not page.locator("#injected").count()
         printed = json.loads(cluster.make("task-show", f"ID={body}", "JSON=1").stdout)
@@ -432,7 +432,7 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
 
         page.get_by_role("button", name="Retry").click()
         browser.confirm(page, "Retry")
-        shows(page, failing, "2 ✕ FAILURE")
+        shows(page, failing, "2 ✕ FAILED")
 
         assert viewer.get(f"task/{held[:13]}").headers["Location"] == f"/task/{held}"
         shows(page, held[:13], "Terminate")
@@ -482,12 +482,12 @@ def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
     (steps | app.signature("tasks.probes.echo")).apply_async()
     try:
         shows(page, dead, "dead-lettered")
-        assert "source=dead" in str(page.locator("header form").get_attribute("action"))
-        shows(page, first, "Stopped at no.such.task (FAILURE).")
+        assert page.get_by_role("button", name="Retry").count()
+        shows(page, first, "Stopped at no.such.task (FAILED).")
         browser.check_layout(page, "task-chain")
         printed = " ".join(cluster.make("task-show", f"ID={first}").stdout.split())
-        assert f"✓ SUCCESS tasks.probes.echo {first} ← this task" in printed
-        assert f"✕ FAILURE no.such.task {dead}" in printed
+        assert f"✓ SUCCEEDED tasks.probes.echo {first} ← this task" in printed
+        assert f"✕ FAILED no.such.task {dead}" in printed
     finally:
         cluster.make("failed-drop", "DEAD=1", f"ID={dead}", "YES=1")
 

@@ -134,7 +134,7 @@ def test_the_list_updates_itself_and_keeps_the_selection(page: Page, app: Celery
 def test_filters_by_error_name_and_period_and_pages_through_the_matches(page: Page, app: Celery) -> None:
     for number in range(3):
         app.send_task("tasks.probes.fail", [f"card {number} declined"])
-    path = "/tasks?search=RuntimeError+declined&state=failed&name=tasks.probes.fail"
+    path = "/tasks?search=RuntimeError+declin*&state=failed&name=tasks.probes.fail"
     rows = wait_for(page, f"{path}&since=1h&limit=2", "3 tasks.")
     assert rows.count() == 2
     with page.expect_navigation():
@@ -151,6 +151,23 @@ def test_flower_itself_receives_only_the_events_of_workers(page: Page, app: Cele
     wait_for(page, f"/tasks?search={app.send_task(ECHO).id}&state=succeeded", "1 task.")
     (node,) = eventually(lambda: page.request.get("/workers?json=1").json()["data"], what="a node is known")
     assert not [counter for counter in node if counter.startswith("task-")]
+
+
+def test_the_numbers_of_a_queue_and_a_node_lead_to_a_running_task_and_its_age(
+    page: Page, cluster: LiveCluster, app: Celery
+) -> None:
+    task_id = app.send_task("tasks.probes.sleep", [3_600], queue="default").id
+    try:
+        for path in ("/queues", "/workers"):
+            page.goto(path)
+            with page.expect_navigation():
+                page.locator("tr", has_text="default").locator("[data-label=Running] a").click()
+            row = page.locator("tr", has=page.locator(f"a[href='/task/{task_id}']"))
+            row.filter(has_text="▸ RUNNING").get_by_text("so far").wait_for()
+            assert page.locator("[aria-current=page]", has_text="Running 1").count()
+        assert task_id not in page.request.get("/tasks?rerun=yes").text()
+    finally:
+        session.operator_app(cluster.model).control.revoke(task_id, terminate=True)
 
 
 @contextmanager
@@ -280,5 +297,5 @@ def test_the_commands_say_what_is_wrong(cluster: LiveCluster, app: Celery) -> No
             in cluster.make("task-search", code=ClusterUnreachableError.exit_code).stderr
         )
         shown = cluster.make("task-show", f"ID={result.id}")
-    assert "SUCCESS" in shown.stdout
+    assert "SUCCEEDED" in shown.stdout
     assert "Only the result store was read" in shown.stdout + shown.stderr

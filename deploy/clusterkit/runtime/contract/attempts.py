@@ -54,6 +54,14 @@ class State(StrEnum):
     UNKNOWN = "UNKNOWN"
 
 
+#: The states that pages and commands show under another word than Celery's, which JSON keeps.
+_WORDS: Final[dict[str, str]] = {
+    State.PENDING: "WAITING",
+    State.STARTED: "RUNNING",
+    State.RETRY: "RETRYING",
+    State.SUCCESS: "SUCCEEDED",
+    State.FAILURE: "FAILED",
+}
 #: The outcomes after which the task does not run again by itself, and those after which it does.
 FINAL: Final = frozenset({State.SUCCESS, State.FAILURE, State.REVOKED, State.IGNORED})
 RETURNING: Final = frozenset({State.RETRY, State.REQUEUED, State.DEFERRED, State.REPLACED})
@@ -196,6 +204,11 @@ def _implied(event: Mapping[str, Any], state: State) -> dict[str, Any]:
     elif event["type"] == "task-rejected":
         own["dead"] = True
     return own | {"state": state}
+
+
+def word(state: str) -> str:
+    """Return the word under which ``state`` is shown, which is also the name of its view."""
+    return _WORDS.get(state, state)
 
 
 def text(value: object, longest: int = LONGEST_NAME) -> str:

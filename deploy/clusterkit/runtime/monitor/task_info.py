@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from celery import states
 
 from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State
+from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State, word
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.monitor import task_ids
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
@@ -223,7 +223,7 @@ def _action(task: Task, attempts: list[Attempt]) -> str:
 
 def _notes(task: Task, result: results.Result, file: ClusterFile, steps: list[Step]) -> Iterator[str]:
     """Yield what the reader should know about the state, and about what is missing."""
-    state, attempts = task.state, task.attempts
+    state, attempts, last_seen = task.state, task.attempts, word(_last_seen(task))
     notes = {
         f"The stored result cannot be decoded ({result.damage}). It is damaged, or not from this cluster.": (
             result.damage
@@ -235,9 +235,7 @@ def _notes(task: Task, result: results.Result, file: ClusterFile, steps: list[St
         "This task has not been sent, or its events were not recorded.": steps and not task.updated,
         "The history does not have this task, so its attempts are unknown.": result.status
         and not task.updated,
-        f"This task was last seen {_last_seen(task)}. Since then, {_DOUBTS.get(task.doubt)}.": _last_seen(
-            task
-        ),
+        f"This task was last seen {last_seen}. Since then, {_DOUBTS.get(task.doubt)}.": last_seen,
         "An attempt has no recorded end, so it may still be running and change the state.": (
             state in FINAL and any(attempt.state in HELD for attempt in attempts[:-1])
         ),

@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final, cast
 
-from clusterkit.runtime.contract.attempts import MAX_STEPS, Link, State
+from clusterkit.runtime.contract.attempts import MAX_STEPS, Link, State, word
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.tasks import Task
 
@@ -131,7 +131,7 @@ def waiting(steps: Sequence[Step]) -> str:
             )
     for step in (*failed, *(step for step in steps[reached:] if step["state"] != State.SUCCESS)):
         if step["kind"] == "task":
-            return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({step['state']})."
+            return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({word(step['state'])})."
         lost = sum(count for state, count in step["counts"].items() if state in _FAILED)
         unknown, total = step["counts"].get(State.UNKNOWN, 0), f"{step['size']:,} members"
         left = step["size"] - lost - unknown - step["counts"].get(State.SUCCESS, 0)

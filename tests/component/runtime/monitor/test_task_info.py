@@ -333,7 +333,7 @@ def test_says_that_a_chord_in_the_apps_backend_may_have_more_members(
 def test_a_replaced_task_waits_for_its_replacement(monitor: Monitor) -> None:
     monitor.record(*REPLACED, attempt("first", State.STARTED, Link("task", monitor.id, "last")))
     task = monitor.describe()
-    assert task["waiting"] == "Waiting for add (STARTED)."
+    assert task["waiting"] == "Waiting for add (RUNNING)."
     assert any("was replaced" in actual for actual in task["notes"])
 
 

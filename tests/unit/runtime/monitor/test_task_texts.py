@@ -22,8 +22,8 @@ NOT_RESUMED = "Stopped before total: its chord failed, and a retry does not resu
     [
         (["PENDING", "PENDING", "FAILURE"], CHORD_ERROR, NOT_RESUMED),
         (["FAILURE"], CHORD_ERROR, NOT_RESUMED),
-        (["FAILURE"], "KeyError()", "Stopped at total (FAILURE)."),
-        (["SUCCESS", "FAILURE"], CHORD_ERROR, "Stopped at charge (FAILURE)."),
+        (["FAILURE"], "KeyError()", "Stopped at total (FAILED)."),
+        (["SUCCESS", "FAILURE"], CHORD_ERROR, "Stopped at charge (FAILED)."),
     ],
 )
 def test_names_the_step_where_a_workflow_stopped_after_a_chord(

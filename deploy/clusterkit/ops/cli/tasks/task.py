@@ -13,6 +13,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
 from clusterkit.runtime.errors import BadInputError
@@ -76,7 +77,7 @@ def search(
         lines = call, row["due"] and f"due {timetable.relative(row['due'])}", row["error"][:200]
         table.add_row(
             Text(readable(task_ids.shorten(row["id"]))),
-            Text(readable(row["label"]), task_info.sign(row["state"])[1]),
+            Text(readable(word(row["label"])), task_info.sign(row["state"])[1]),
             timetable.relative(row["time"]),
             Text(readable(row["queue"])),
             Text("\n".join(readable(line) for line in lines if line)),
@@ -216,8 +217,8 @@ def _line(prefix: str, state: str, *words: str | None, label: str = "", mark: st
     from clusterkit.runtime.monitor.task_info import sign
 
     symbol, colour = sign(state)
-    badge = f"{symbol} {readable(label or state)}  "
-    text = "  ".join(readable(word) for word in words if word)
+    badge = f"{symbol} {readable(word(label or state))}  "
+    text = "  ".join(readable(part) for part in words if part)
     stdout.print(Text.assemble(prefix, (badge, colour), text, (mark, "bold")), soft_wrap=True)
 
 
@@ -249,7 +250,7 @@ def _print(task: Description) -> None:
         if step["kind"] == "task":
             member_line(branch, step)
             continue
-        counts = ", ".join(f"{count:,} {state}" for state, count in step["counts"].items())
+        counts = ", ".join(f"{count:,} {word(state)}" for state, count in step["counts"].items())
         _line(branch, step["state"], f"{step['label']}: {counts}")
         listed = step["members"][:_LISTED]
         for member in listed:

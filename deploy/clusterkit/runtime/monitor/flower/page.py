@@ -16,6 +16,7 @@ from flower.views import BaseHandler
 from redis.exceptions import RedisError
 from tornado import web
 
+from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.store_keys import AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -135,6 +136,7 @@ class Page(BaseHandler):
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "tasks_url": self.tasks_url,
             "text": readable,
+            "word": lambda state: readable(word(state)),
             "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",

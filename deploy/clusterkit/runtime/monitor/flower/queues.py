@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kombu.exceptions import OperationalError
 
@@ -27,6 +27,14 @@ class QueuesPage(Page):
 
     name, path, tab, is_live = "queues", "/queues", "Queues", True
     numbers, shown = overview.NUMBERS, staticmethod(overview.shown)
+    #: A number -> the filters of its tasks. Unacknowledged tasks are in two views, Received and Running.
+    filters: ClassVar = {
+        **{key: {"state": "waiting"} for key in ("ready", "wait", "empty_in")},
+        **{key: {"since": "1m"} for key in ("in_rate", "out_rate")},
+        "running": {"state": "running"},
+        "unacknowledged": {"state": "received"},
+        "deferred": {"state": "delayed"},
+    }
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return `overview.read`."""

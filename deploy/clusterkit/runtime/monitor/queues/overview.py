@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 #: A queue's numbers, and their headings.
 NUMBERS: Final = {
-    "ready": "ready", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
+    "ready": "waiting", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
     "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
 }  # fmt: skip
 _COLUMNS: Final = (
