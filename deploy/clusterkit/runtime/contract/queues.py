@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from kombu import Exchange, Queue
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from kombu import Queue
 
 #: A topic exchange, because native delayed delivery does not support direct exchanges.
 EXCHANGE = "celery"
@@ -36,6 +36,8 @@ def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list
 
     With ``declare=False`` the process never declares them, and needs no configure permission.
     """
+    from kombu import Exchange, Queue  # noqa: PLC0415 - commands need only the names in this module
+
     exchange = Exchange(EXCHANGE, type="topic", durable=True, no_declare=not declare)
     return [
         Queue(

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _MODELS = "clusterkit.ops.inventory.model"
-_SLOW = {_MODELS, "ansible", "celery.app", "cryptography", "httpx", "pydantic", "redis", "urllib.request"}
+_SLOW = {_MODELS, "ansible", "kombu.entity", "cryptography", "httpx", "pydantic", "redis", "urllib.request"}
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ _SLOW = {_MODELS, "ansible", "celery.app", "cryptography", "httpx", "pydantic", 
     [
         ("--help", 0, set()),
         ("cluster up --help", 0, {"pydantic"}),  # Typer converts values with it
-        ("submit add", 13, {"celery.app", "cryptography", "pydantic", "redis", "urllib.request"}),
+        ("submit add", 13, {"kombu.entity", "cryptography", "pydantic", "redis", "urllib.request"}),
         ("task search", 13, {_MODELS, "httpx", "pydantic", "urllib.request"}),
     ],
 )
