@@ -55,7 +55,7 @@ FIELDS: Final = {
     },
     "queue pause": _PAUSE,
     "queue resume": _PAUSE,
-    "schedule list": {".entries[]": "enabled failures last_run name next_run task"},
+    "schedule list": {".entries[]": "enabled last_run last_success missed name next_run task"},
     "schedule run": {"": "id name"},
     "task show": {"": "error id name queue result state"},
     "worker scale": {"": "complete", ".nodes[]": "after before node"},

@@ -99,6 +99,7 @@ def _commands() -> Entries:
         yield from _json(name, jsonfields.printed(command.callback, print_json))
     # That command passes on what the scheduler has stored.
     yield from _json("schedule list", jsonfields.printed(Reporter._report, json.dumps, Reporter))
+    yield "json schedule list .entries[].missed", ["boolean"]  # `monitor.timetable` adds it
 
 
 def _worker_commands() -> Entries:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.chord_state import ChordState
+from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.exporter import Certificates
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.metrics import Metrics
@@ -73,18 +75,53 @@ def test_warns_of_a_task_that_only_retries(
     workers.join(node)
 
 
-def test_reports_a_failing_periodic_task_and_then_new_nodes_whose_new_task_hangs(
+@pytest.mark.gate
+def test_reports_a_daily_task_after_one_failure_but_not_while_it_runs(
+    cluster: LocalCluster, workers: Workers, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timetable, "GRACE", 0)
+    app, sent = operator_app(cluster.model), {"queue": "io", "ignore_result": True}
+    workers.wait_until_ready(workers.launch("keysapp", "--concurrency", "3", "--time-limit", "777"))
+    calls = {"fails": ["", 0, "fail"], "runs": ["", 3_600], "succeeds": ["", 0]}
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    saved = [
+        RedBeatSchedulerEntry(
+            name, WORK, 86_400, args=args, options=sent, last_run_at=yesterday, app=app
+        ).save()
+        for name, args in calls.items()
+    ]
+
+    def listed() -> dict[str, tuple[str, bool, int]]:
+        return {
+            entry["name"]: (entry["outcome"], bool(entry["last_success"]), entry["extra_seconds"])
+            for entry in timetable.read(site.store)["entries"]
+            if entry["name"] in calls
+        }
+
+    try:
+        ended = {
+            "fails": ("FAILURE", False, 0),
+            "runs": ("sent", False, 777),
+            "succeeds": ("SUCCESS", True, 0),
+        }
+        eventually(lambda: listed() == ended, what="each entry has run", cluster=cluster)
+        collected = facts.query(cluster.model, lambda: Hosts(()), doctor=True)
+        for problems in (site.problems(), status.judge(collected).problems):
+            named = [name for name in calls if f"periodic task '{name}' was due" in " ".join(problems)]
+            assert named == ["fails"]
+        metrics = Metrics(site.store, site.broker, site.file.queues, Certificates(site.store))
+        values = {labels[0]: value for name, labels, value in metrics.values() if name.endswith("_missed")}
+        assert [values[name] for name in calls] == [(1,), (0,), (0,)]
+    finally:
+        for entry in saved:
+            entry.delete()
+
+
+def test_reports_new_nodes_whose_new_task_hangs(
     cluster: LocalCluster, workers: Workers, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app, old = operator_app(cluster.model), workers.launch("keysapp", "--pool", "threads")
     assert app.send_task("echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
-    options = {"queue": "io", "ignore_result": True}
-    entry = RedBeatSchedulerEntry("broken", WORK, 2, args=["", 0, "fail"], options=options, app=app).save()
-    try:
-        text = "runs of periodic task 'broken' failed"
-        wait_for_report(cluster, site, text, "clusterkit_schedule_failed_runs", "broken")
-    finally:
-        entry.delete()
     workers.stop(old)
     workers.join(old)
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 from clusterkit.ops.config import urls
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
-from clusterkit.runtime.monitor.queues.health import FAILED_RUNS
 from clusterkit.runtime.monitor.receivers import RECEIVER_FAILS
 from clusterkit.runtime.util.host_capacity import FULL_BYTES, FULL_SHARE
 
@@ -45,7 +44,7 @@ LINKS: Final = {
     "ClusterkitTasksFail": f"tasks?state=FAILURE&{_OF_TASK}",
     "ClusterkitTasksRunAgain": f"tasks?{_OF_TASK}",
     "ClusterkitSchedulerMissing": "schedule",
-    "ClusterkitPeriodicTaskFails": "schedule",
+    "ClusterkitPeriodicTaskMissed": "schedule",
 }
 #: The runbook. Each alert's anchor is its name in lower case.
 PAGE: Final = "docs/howto/alerts.md"
@@ -503,12 +502,12 @@ def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
         status,
     )
     yield Alert(
-        "ClusterkitPeriodicTaskFails",
+        "ClusterkitPeriodicTaskMissed",
         "ticket",
-        f"max_over_time(clusterkit_schedule_failed_runs[5m]) >= {FAILED_RUNS}",
-        "1m",
-        "periodic task {{ $labels.entry }} keeps failing",
-        "Its last {{ $value }} runs failed.",
+        "clusterkit_schedule_missed == 1",
+        "2m",  # after an outage, an overdue run is sent at once
+        "periodic task {{ $labels.entry }} has not succeeded in time",
+        "A due run failed, was skipped, still waits or was never sent.",
         cluster.command("schedule list"),
     )
     for severity, days in CERTIFICATE_DAYS.items():

@@ -104,9 +104,11 @@ _SECTIONS: Final = (
         ),
         _Panel(
             "Scheduler",
-            "Whether a scheduler is active. Without one, periodic tasks are not sent.",
-            {"": f"clusterkit_scheduler_up{_CLUSTER}"},
-            base="red", thresholds={1: "green"}, names={0: "none", 1: "active"},
+            "Whether a scheduler is active, and no periodic task has missed a run. To see which one has:"
+            " clusterkit schedule list.",
+            {"": f"max(clusterkit_scheduler_up{_CLUSTER})"
+                f" * (2 - (max(clusterkit_schedule_missed{_CLUSTER}) or vector(0)))"},
+            base="red", thresholds={1: "orange", 2: "green"}, names={0: "none", 1: "missed run", 2: "active"},
         ),
         _Panel(
             "Certificate expiry",

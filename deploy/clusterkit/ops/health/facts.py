@@ -128,8 +128,7 @@ class Facts:
     schedule_problems: tuple[Finding, ...] = ()
     scheduler_export: str = ""
     """The `NodeFile.digest` of the external scheduler that was last active."""
-    failed_runs: dict[str, int] = field(default_factory=dict)
-    """Periodic task -> its failed runs in a row."""
+    missed_runs: tuple[health.Problem, ...] = ()
     paused: dict[str, pauses.Pause] = field(default_factory=dict)
     reports: dict[str, counters.Report] = field(default_factory=dict)
     """Worker node -> its latest report, unless it has stopped."""
@@ -410,7 +409,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             ).checks,
             "recent_hangs": hangs.read(store),
             "stuck_chords": tuple(health.of_chords(store)),
-            "failed_runs": timetable.failures(store),
+            "missed_runs": tuple(health.of_schedule(store)),
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: report for node, report in counters.read(store).items() if not report.final},
         }

@@ -1,4 +1,4 @@
-"""Detect periodic tasks that the scheduler does not send on time, or that keep failing."""
+"""Detect periodic tasks that the scheduler does not send on time, or that do not succeed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kombu.utils.encoding import bytes_to_str
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.problems import restart
 from clusterkit.runtime.contract.schedule_keys import CRASH, DUE, EPOCH, LOCK, PREFIX
-from clusterkit.runtime.monitor.queues.health import list_names, of_schedule
+from clusterkit.runtime.monitor.queues.health import Problem, list_names
 from clusterkit.runtime.scheduler.scheduler import last_run_in_future
 
 if TYPE_CHECKING:
@@ -52,14 +52,14 @@ def check(cluster: Cluster, store: Any) -> list[Finding]:
     return findings
 
 
-def of_failures(cluster: Cluster, failures: dict[str, int]) -> list[Finding]:
-    """Return a problem for each periodic task that keeps failing. ``failures`` is `timetable.failures`."""
-    where = f"find the error with `{cluster.command('failed list')}` or in the scheduler's log"
+def of_missed_runs(cluster: Cluster, missed: tuple[Problem, ...]) -> list[Finding]:
+    """Return the problems of `health.of_schedule`, with advice."""
+    where = f"see its last outcome with `{cluster.command('schedule list')}`"
     return [
         Finding(
             problem.what,
-            f"{where}, fix it, then run `{cluster.command('schedule run', problem.name)}`",
+            f"{where}, fix the cause, then run `{cluster.command('schedule run', problem.name)}`",
             blocks=False,
         )
-        for problem in of_schedule(failures)
+        for problem in missed
     ]

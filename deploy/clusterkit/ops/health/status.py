@@ -138,7 +138,7 @@ def judge(facts: Facts) -> Status:
         *(problems.of_release(cluster) or problems.of_deployment(cluster)),
         *problems.of_skipped(cluster, statuses),
         *(() if facts.write_error else facts.schedule_problems),
-        *schedule_problems.of_failures(cluster, facts.failed_runs),
+        *schedule_problems.of_missed_runs(cluster, facts.missed_runs),
         *store_problems.of_chords(facts),
         *problems.of_exports(cluster, exports | {"scheduler": facts.scheduler_export}),
         *facts.rotations,

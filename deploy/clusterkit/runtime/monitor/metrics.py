@@ -10,6 +10,7 @@ import itertools
 import logging
 from collections import defaultdict
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -214,10 +215,14 @@ METRICS: Final[dict[str, Metric]] = {
         "Number of chords whose body or error callbacks should have been sent more than 2 minutes ago.",
     ),
     "clusterkit_scheduler_up": Metric("gauge", (), "1 if a scheduler is active."),
-    "clusterkit_schedule_failed_runs": Metric(
-        "gauge",
-        ("entry",),
-        "Number of a periodic task's last 10 runs that have failed since it last succeeded.",
+    "clusterkit_schedule_missed": Metric(
+        "gauge", ("entry",), "1 if a periodic task was due, and no run has succeeded in time."
+    ),
+    "clusterkit_schedule_last_success_timestamp_seconds": Metric(
+        "gauge", ("entry",), "Unix time of a periodic task's last success. Absent before the first one."
+    ),
+    "clusterkit_schedule_next_run_timestamp_seconds": Metric(
+        "gauge", ("entry",), "Unix time of a periodic task's next run. Absent if it is disabled or unknown."
     ),
     "clusterkit_certificate_expiry_timestamp_seconds": Metric(
         "gauge",
@@ -304,8 +309,7 @@ class Metrics:
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
         yield "clusterkit_chords_overdue", (), (len(chord_records.due(self._store, chord_records.OVERDUE)),)
-        for entry, runs in timetable.failures(self._store).items():
-            yield "clusterkit_schedule_failed_runs", (readable(entry),), (runs,)
+        yield from of_schedule(self._store)
         yield from self._of_queues(queues, reports.values())
         yield from self._of_store_health(expected.get("servers", []))
         yield from _of_nodes(expected.get("nodes", {}), expected.get("external", {}), reports)
@@ -378,6 +382,17 @@ class Metrics:
                 acknowledged = queue.get("message_stats", {}).get("ack", 0)
                 yield "clusterkit_queue_messages_acknowledged_total", labels, (acknowledged,)
                 yield "clusterkit_queue_consumers", labels, (queue.get("consumers", 0),)
+
+
+def of_schedule(store: redis.Redis) -> Iterator[Value]:
+    """Yield the samples of each periodic task, from the scheduler's last report in the result ``store``."""
+    for entry in timetable.entries(store):
+        labels = (readable(entry["name"]),)
+        yield "clusterkit_schedule_missed", labels, (int(entry["missed"]),)
+        for field in ("last_success", "next_run"):
+            if entry[field]:
+                seconds = datetime.fromisoformat(entry[field]).timestamp()
+                yield f"clusterkit_schedule_{field}_timestamp_seconds", labels, (seconds,)
 
 
 def _of_nodes(

@@ -28,13 +28,29 @@ TIMEOUT: Final = 45.0
 _POLL_INTERVAL: Final = 0.2
 #: Seconds after which a report is stale: the longest interval between reports, and the clocks' tolerance.
 _STALE: Final = 150
+#: Seconds after its due time by which a run must have succeeded. A frequent entry has more tries until then.
+GRACE: Final = 900
 
 
-def failures(store: Any) -> dict[str, int]:
-    """Return how many runs in a row each enabled entry has failed. Empty without a current report."""
-    report = json.loads(store.get(REPORT) or "{}")
-    entries = report["entries"] if "at" in report and not _is_stale(report) else ()
-    return {entry["name"]: entry.get("failures", 0) for entry in entries if entry["enabled"]}
+def entries(store: Any) -> list[dict[str, Any]]:
+    """Return the entries of the last report, however old it is."""
+    return list(_parse(store.get(REPORT))["entries"])
+
+
+def _parse(stored: bytes | None) -> Any:
+    report = {"scheduler": "", "at": None, "notes": [], "entries": []} | json.loads(stored or "{}")
+    for entry in report["entries"]:
+        entry.setdefault("last_success", "")  # a scheduler of 1.0.0rc2 reports none
+        entry["missed"] = _is_missed(entry)
+    return report
+
+
+def _is_missed(entry: dict[str, Any]) -> bool:
+    """Return whether no run of ``entry`` has succeeded in time. This needs no current report."""
+    if not entry.get("due"):
+        return False
+    late = time.time() - datetime.fromisoformat(entry["due"]).timestamp()
+    return bool(late > GRACE + entry["extra_seconds"])
 
 
 def _is_stale(report: dict[str, Any]) -> bool:
@@ -44,7 +60,7 @@ def _is_stale(report: dict[str, Any]) -> bool:
 def read(store: Any) -> dict[str, Any]:
     """Return the active ``scheduler`` ("" if none), ``notes`` and ``entries`` (docs/reference/pages.md)."""
     stored, is_active = store.get(REPORT), store.exists(LOCK)
-    report = json.loads(stored or '{"scheduler": "", "at": null, "notes": [], "entries": []}')
+    report = _parse(stored)
     if not is_active:
         report["notes"].insert(0, "No scheduler is active, so no periodic task is sent.")
     elif not stored:

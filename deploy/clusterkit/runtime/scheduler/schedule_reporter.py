@@ -7,11 +7,11 @@ import contextlib
 import functools
 import itertools
 import json
+import math
 import os
 import socket
 import time
-from collections import defaultdict, deque
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Any, Final
 
 from celery import signals, states
@@ -25,7 +25,15 @@ from clusterkit.runtime.compat.scheduler import beat
 from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
-from clusterkit.runtime.contract.schedule_keys import ANSWER, CRASH, DUE, PREFIX, REPORT, REQUESTS
+from clusterkit.runtime.contract.schedule_keys import (
+    ANSWER,
+    CLOCK_TOLERANCE,
+    CRASH,
+    DUE,
+    PREFIX,
+    REPORT,
+    REQUESTS,
+)
 from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 
@@ -37,10 +45,11 @@ _PAUSE_FACTOR, _MIN_PAUSE, _MAX_PAUSE = 50, 4.0, 60.0
 #: The packages whose schedule classes mean what their attributes say.
 _KNOWN: Final = ("celery.", "django_celery_beat.", "redbeat.")
 _NO_RUN: Final = {"last_run": "", "last_id": "", "outcome": ""}
-_FAILED: Final = frozenset({State.FAILURE, "not sent"})
 _DONE: Final = frozenset({State.SUCCESS, State.IGNORED, State.REPLACED})
-#: The number of an entry's runs in which to count failures.
-_RECENT: Final = 10
+_FAILED: Final = frozenset({State.FAILURE, State.REVOKED})
+#: An entry counts as new if one of these fields of its report changes.
+_DEFINITION: Final = ("task", "rule", "timezone", "enabled")
+_TOLERANCE: Final = CLOCK_TOLERANCE.total_seconds()
 #: Seconds for which a crash is reported: enough for the next scheduler to import a large app.
 _CRASH_EXPIRY: Final = 300
 _UNITS: Final = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
@@ -57,10 +66,12 @@ class Reporter:
     def __init__(self, scheduler: Any, *others: Any) -> None:
         self._scheduler, self._cluster = scheduler, scheduler.app.conf.clusterkit_cluster_file
         self._store: Any = store_client(self._cluster, retry_for=0)
-        #: Entry name -> its latest runs, with the keys of `_NO_RUN`. An outcome outlives the result.
-        self._runs: dict[str, deque[dict[str, str]]] = defaultdict(lambda: deque(maxlen=_RECENT))
-        #: Entry name -> its `total_run_count` in the last report.
-        self._counts: dict[str, int] = {}
+        #: Entry name -> its latest run, with the keys of `_NO_RUN`. An outcome outlives the result.
+        self._runs: dict[str, dict[str, str]] = {}
+        #: Entry name -> its part of the last report, which may be another scheduler's.
+        self._reported: dict[str, dict[str, Any]] = {}
+        #: Entry name -> the Unix time at which it first fell due since the last report.
+        self._fell_due: dict[str, float] = {}
         self._missing: list[str] = []
         self._next_report, self._error = 0.0, ""
         self._all, self._tick = (scheduler, *others), scheduler.tick
@@ -71,6 +82,7 @@ class Reporter:
     def apply_async(self, send: Any, /, entry: Any, *args: Any, **options: Any) -> Any:
         """Send the task of ``entry`` with a scheduler's own method ``send``, and remember its id."""
         run = {"last_id": "", "outcome": "not sent"}
+        self._fell_due.setdefault(entry.name, time.time())
 
         def mark(headers: dict[str, Any], **_: Any) -> None:
             headers[ENTRY] = text(str(entry.name))
@@ -85,7 +97,7 @@ class Reporter:
             return result
         finally:
             signals.before_task_publish.disconnect(mark)
-            self._runs[entry.name].append(run | {"last_run": datetime.now(UTC).isoformat()})
+            self._runs[entry.name] = run | {"last_run": datetime.now(UTC).isoformat()}
 
     def tick(self, *args: Any, **options: Any) -> Any:
         """Send the tasks that are due or requested, report the schedule, and return the seconds to sleep."""
@@ -112,13 +124,8 @@ class Reporter:
         if not self._next_report:  # the first tick: continue the previous scheduler's record
             self._store.delete(CRASH)
             for entry in json.loads(self._store.get(REPORT) or "{}").get("entries", ()):
-                name, before = entry["name"], entry.get("failures", 0) - (entry["outcome"] in _FAILED)
-                runs = [
-                    *[_NO_RUN | {"outcome": states.FAILURE}] * before,
-                    {key: entry[key] for key in _NO_RUN},
-                ]
-                self._runs[name] = deque([*runs, *self._runs[name]], maxlen=_RECENT)
-                self._counts[name] = entry.get("run_count", 0)
+                self._runs.setdefault(entry["name"], {key: entry[key] for key in _NO_RUN})
+                self._reported[entry["name"]] = entry
             self._next_report = time.monotonic()
         answers = {}
         for request in self._store.smembers(REQUESTS):
@@ -133,6 +140,7 @@ class Reporter:
                 self._store.set(ANSWER + key, json.dumps(answer), ex=120)
 
     def _send(self, name: str) -> dict[str, str]:
+        fell_due = dict(self._fell_due)
         try:
             for scheduler in self._all:
                 for found in self._entries(scheduler, name):
@@ -140,6 +148,8 @@ class Reporter:
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything
             _log.exception("beat: cannot send %r on request", name)
             return {"error": f"{type(error).__name__}: {error}"}
+        finally:
+            self._fell_due = fell_due  # a requested run was not due, so its failure is no missed run
         return {}
 
     def _send_entry(self, scheduler: Any, found: Any) -> dict[str, str]:
@@ -149,12 +159,12 @@ class Reporter:
             result = scheduler.apply_async(entry, producer=scheduler.producer, advance=False)
             return {"id": getattr(result, "id", "")}
         # The app's method may prepare the run. Like Celery's, it returns nothing and only logs errors.
-        runs = self._runs[entry.name]
-        before = runs[-1] if runs else None
+        before = self._runs.get(entry.name, _NO_RUN)
         scheduler.apply_entry(entry, producer=scheduler.producer)
-        if not runs or runs[-1] is before or runs[-1]["outcome"] == "not sent":
+        run = self._runs.get(entry.name, _NO_RUN)
+        if run is before or run["outcome"] == "not sent":
             return {"error": "the app's scheduler class was not seen to send a task"}
-        return {"id": runs[-1]["last_id"]}
+        return {"id": run["last_id"]}
 
     def _entries(self, scheduler: Any, name: str | None = None) -> list[Any]:
         """Return the entry ``name``, or else up to 1,001 entries. For django-celery-beat, they are rows."""
@@ -184,15 +194,16 @@ class Reporter:
         for name in self._runs.keys() - {entry.name for entry in entries}:
             del self._runs[name]
         host = os.environ.get("CLUSTERKIT_HOST") or socket.gethostname()
+        rows = sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda entry: entry["name"])
         report = {
             "scheduler": f"{host}, process {os.getpid()}",
             "at": datetime.now(UTC).isoformat(timespec="seconds"),
             "notes": notes,
-            "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda entry: entry["name"]),
+            "entries": rows,
         }
         if digest := os.environ.get(DIGEST_VARIABLE):
             report["export"] = digest
-        self._counts = {entry.name: getattr(entry, "total_run_count", 0) for entry in entries}
+        self._reported, self._fell_due = {row["name"]: row for row in rows}, {}
         self._store.set(REPORT, json.dumps(report))
         pause = _PAUSE_FACTOR * (time.monotonic() - started)
         self._next_report = started + min(max(pause, _MIN_PAUSE), _MAX_PAUSE)
@@ -209,49 +220,97 @@ class Reporter:
         return [note] if missing else []
 
     def _describe(self, entry: Any) -> dict[str, Any]:
-        app, runs = self._scheduler.app, self._runs[entry.name]
-        run, count = runs[-1] if runs else _NO_RUN, getattr(entry, "total_run_count", 0)
+        app, before = self._scheduler.app, self._reported.get(entry.name, {})
+        records = []
+        with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
+            records = periodic_runs.read(self._store, text(str(entry.name)))
+        run, count = self._runs.get(entry.name, _NO_RUN), getattr(entry, "total_run_count", 0)
+        self._update_outcome(run, records)
         row = {"name": entry.name, "task": entry.task, "enabled": getattr(entry, "enabled", True)}
-        row |= {"rule": "unknown", "timezone": "", "next_run": ""}
-        row |= {"run_count": count, "failures": self._failures(entry.name, runs)}
+        row |= {"rule": "unknown", "timezone": "", "next_run": "", "run_count": count}
+        rule: Any = None
+        zone: tzinfo = UTC
         with contextlib.suppress(Exception):  # one broken entry must not hide the others
-            rule, zone = entry.schedule, getattr(entry.schedule, "tz", app.timezone)
+            rule = entry.schedule
+            zone = datetime.now(getattr(rule, "tz", app.timezone)).tzinfo or UTC  # raises unless it is a zone
             row |= {"rule": in_words(rule), "timezone": str(zone)}
             last = maybe_make_aware(entry.last_run_at or getattr(entry, "date_changed", None) or app.now())
-            known = datetime.fromisoformat(run["last_run"]) if run["last_run"] else None
+            known = _seconds(run["last_run"])
             # `schedule_changes` moves the last run too, but counts none.
-            if count and not (
-                known and ((last - known).total_seconds() < 1 or count == self._counts.get(entry.name))
-            ):
-                known, run = last, _NO_RUN | {"last_run": last.isoformat()}
-                runs.append(run)  # another scheduler did not report this run
-            run = run | {"last_run": known.astimezone(zone).isoformat(timespec="seconds") if known else ""}
+            if count and not (known and (last.timestamp() - known < 1 or count == before.get("run_count"))):
+                # Another scheduler did not report this run.
+                run = self._runs[entry.name] = _NO_RUN | {"last_run": last.isoformat()}
             if row["enabled"] and type(rule).__module__.startswith(_KNOWN):
                 due = _next_run(rule, last.astimezone(zone))
                 if (start := getattr(entry, "start_time", None)) and maybe_make_aware(start) > app.now():
                     due = entry.due_start_time(zone)
-                row["next_run"] = due.astimezone(zone).isoformat(timespec="seconds")
-        return row | run
+                row["next_run"] = _iso(due.timestamp(), zone)
+        successes = [min(record.at, time.time()) for record in records if record.state in _DONE]
+        if run["outcome"] in _DONE:  # a node of 1.0.0rc2 only stores the result
+            successes.append(_seconds(run["last_run"]))
+        row["last_success"] = _iso(max([_seconds(before.get("last_success")), *successes]), zone)
+        due = self._unmet_due(row, before, rule, zone) if row["enabled"] else 0
+        countdown = (getattr(entry, "options", None) or {}).get("countdown")
+        extra = _time_limit(records, due) + (countdown if isinstance(countdown, int | float) else 0)
+        row |= {"due": _iso(due, zone), "extra_seconds": round(extra)}
+        return row | run | {"last_run": _iso(_seconds(run["last_run"]), zone)}
 
-    def _failures(self, name: str, runs: deque[dict[str, str]]) -> int:
-        """Update the outcomes of the ``runs`` of entry ``name``, and count the failures since a success."""
-        final, recorded, failures = {*states.READY_STATES, *_FAILED, *_DONE}, None, 0
-        for run in reversed(runs):
+    def _update_outcome(self, run: dict[str, str], records: list[periodic_runs.Run]) -> None:
+        if not run["last_id"] or run["outcome"] in _DONE:
+            return
+        if run["outcome"] not in {"sent", *_FAILED}:
             with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
-                if run["last_id"] and run["outcome"] not in {"sent", *final}:
-                    run["outcome"] = self._scheduler.app.backend.get_task_meta(run["last_id"], cache=False)[
-                        "status"
-                    ]
-            with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
-                if run["last_id"] and run["outcome"] not in final:
-                    if recorded is None:
-                        ended = periodic_runs.read(self._store, text(str(name)))
-                        recorded = {each.task_id: each.state for each in ended}
-                    run["outcome"] = recorded.get(run["last_id"], run["outcome"])
-            if run["outcome"] in _DONE:
-                break
-            failures += run["outcome"] in _FAILED
-        return failures
+                run["outcome"] = self._scheduler.app.backend.get_task_meta(run["last_id"], cache=False)[
+                    "status"
+                ]
+        for record in records:
+            if record.task_id == run["last_id"] and record.state != State.STARTED:
+                run["outcome"] = record.state
+
+    def _unmet_due(self, row: dict[str, Any], before: dict[str, Any], rule: Any, zone: Any) -> float:
+        """Return the Unix time of the first due run that no success has followed, or 0 if it is unknown.
+
+        A time that has passed stays until a success, whatever became of its run. ``row`` is the entry's new
+        report, and ``before`` its last one.
+        """
+        since, success = time.time(), _seconds(row["last_success"])
+        if all(row[key] == before.get(key) for key in _DEFINITION):
+            if success > _seconds(before.get("last_success")):
+                since = min(since, success + _TOLERANCE)  # the success may be days old, after an outage
+            elif 0 < (due := _seconds(before.get("due"))) <= since:
+                return due
+        due = _seconds(row["next_run"])
+        if 0 < due <= since:  # a skipped run does not move the next one
+            with contextlib.suppress(Exception):  # for example, the rule has no further run
+                due = _next_run(rule, datetime.fromtimestamp(since, zone)).timestamp()
+        times = [due] if due > since else []
+        # Also a first run that is sent at once, and one that the app's own schedule class has decided on.
+        if (fell_due := self._fell_due.get(row["name"], 0)) > success + _TOLERANCE:
+            times.append(fell_due)
+        return min(times, default=0)
+
+
+def _time_limit(records: list[periodic_runs.Run], due: float) -> float:
+    """Return the time limit of a run that is running now, unless it started after a failure since ``due``.
+
+    Without that exception, the runs of a frequent entry that keeps failing would interrupt its alert.
+    """
+    failures = (record.at for record in records if record.state in _FAILED and record.at > due - _TOLERANCE)
+    failed, latest = min(failures, default=math.inf), {record.task_id: record for record in records}
+    limits = (
+        record.time_limit
+        for record in latest.values()
+        if record.state == State.STARTED and time.time() - record.time_limit - _TOLERANCE < record.at < failed
+    )
+    return max(limits, default=0)
+
+
+def _seconds(moment: str | None) -> float:
+    return datetime.fromisoformat(moment).timestamp() if moment else 0
+
+
+def _iso(seconds: float, zone: Any) -> str:
+    return datetime.fromtimestamp(seconds, zone).isoformat(timespec="seconds") if seconds else ""
 
 
 def _next_run(rule: Any, last: datetime) -> Any:

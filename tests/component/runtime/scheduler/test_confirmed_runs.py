@@ -20,11 +20,15 @@ from typing import Any
 
 import amqp
 import pytest
+import time_machine
 
 from clusterkit.ops.config import cluster_files
+from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.schedule_keys import LOCK, REPORT, ROWS
+from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor.queues import health
 from tests.support.clusters import faults
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
@@ -116,6 +120,11 @@ class Schedulers:
         return {
             entry["name"]: entry for entry in json.loads(self.store.get(REPORT) or "{}").get("entries", ())
         }
+
+    def missed(self, hour: int, minute: int = 1, day: int = 1) -> set[str]:
+        """Return the entries that a monitor reports at this time."""
+        with time_machine.travel(datetime(2040, 6, day, hour, minute, tzinfo=UTC)):
+            return {problem.name for problem in health.of_schedule(self.store)}
 
     def wait_for_log(self, process: subprocess.Popen[bytes], text: str) -> None:
         eventually(lambda: text in self.logs[process].read_text(), what=text, needs=[process])
@@ -213,12 +222,32 @@ def test_an_entry_that_cannot_be_sent_stays_due_and_blocks_no_other(beats: Sched
     beats.run_until_eight(*unsent, *DUE, "raises")
     beats.set_clock(10)
     eventually(
-        lambda: all(beats.report()[name]["failures"] >= 3 for name in unsent), what="they are reported"
+        lambda: all(beats.report()[name]["outcome"] == "not sent" for name in unsent),
+        what="they are reported",
     )
     beats.assert_sent_once([*DUE, "raises"])
     assert [beats.report()[name]["run_count"] for name in unsent] == [0, 0, 0]
+    assert set(unsent) <= beats.missed(11)
     channel.queue_purge("cpu")
     assert beats.take(1, "cpu") == ["full queue"]
+
+
+@pytest.mark.parametrize("kind", ["django"])
+def test_a_row_without_a_success_is_reported_across_a_failover(beats: Schedulers) -> None:
+    process = beats.run_until_eight("crontab")
+    assert (beats.missed(8, 14), beats.missed(8, 16)) == (set(), {"before"})
+    process.kill()
+    process.wait(WAIT_TIMEOUT)
+    assert beats.missed(9, 16) == {"before", "crontab"}
+    beats.store.delete(LOCK)  # as when it expires
+    beats.set_clock(10)
+    beats.start()
+    (message,) = beats.broker.cluster.take("default", 1)
+    with time_machine.travel(datetime(2040, 6, 1, 10, 1, tzinfo=UTC)):
+        periodic_runs.note(message.headers, State.SUCCESS)
+    periodic_runs.flush(beats.store)
+    eventually(lambda: beats.missed(10, 59) == {"before"}, what="the success is seen")
+    assert "crontab" in beats.missed(9, 16, day=2) - beats.missed(9, 14, day=2)
 
 
 @pytest.mark.parametrize("kind", ["django", OWN_DJANGO])

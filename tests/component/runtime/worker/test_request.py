@@ -198,14 +198,17 @@ def test_the_apps_request_class_gets_the_frames_of_a_failure(
     assert OwnRequest.frames[-1] == "step"
 
 
-def test_notes_only_the_final_outcome_of_a_periodic_task(start_worker: Start) -> None:
+def test_notes_the_start_and_the_final_outcome_of_a_periodic_task(start_worker: Start) -> None:
     worker = start_worker()
     periodic_runs.pending.clear()
     worker.send("plain periodic1 periodic2 periodic3", again=False, periodic2="retry", periodic3="fail")
     worker.settled("plain periodic1 periodic2 periodic3")
-    assert [run[:2] for _, run in periodic_runs.pending] == [
+    assert sorted(run[:2] for _, run in periodic_runs.pending) == [
+        ("periodic1", "STARTED"),
         ("periodic1", "SUCCESS"),
+        ("periodic2", "STARTED"),
         ("periodic3", "FAILURE"),
+        ("periodic3", "STARTED"),
     ]
 
 

@@ -105,10 +105,10 @@ CASES = (
         'clusterkit_queue_stalled{queue="io"} 1x9 0x1 1x27 0x900',
     ),
     Case(
-        "ClusterkitPeriodicTaskFails",
-        ("9m", "12m", "26m"),
+        "ClusterkitPeriodicTaskMissed",
+        ("11m", "13m", "21m"),
         {"entry": "report"},
-        'clusterkit_schedule_failed_runs{entry="report"} 2x19 3x19 0x900',
+        'clusterkit_schedule_missed{entry="report"} 0x19 1x19 0x900',
     ),
     Case(
         "ClusterkitQueueNearlyFull",

@@ -540,11 +540,12 @@ def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(
     assert not found.blockers
 
 
-def test_a_failing_periodic_task_does_not_block_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timetable, "failures", lambda _: {"report": 3})
+def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = {"name": "report", "due": "2020-01-01T00:00:00+00:00", "missed": True}
+    monkeypatch.setattr(timetable, "entries", lambda _: [entry])
     found = collect(nodes=(replace(NODE, memory_alarm=True),))
     (failing,) = set(found.problems) - set(found.blockers)
-    assert failing.startswith("the last 3 runs of periodic task 'report' failed")
+    assert failing.startswith("periodic task 'report' was due")
     assert found.blockers
 
 

@@ -22,7 +22,6 @@ from clusterkit.runtime.core.store import backend, periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
 from clusterkit.runtime.monitor import timetable
-from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.scheduler import schedule_reporter
 from clusterkit.runtime.scheduler.scheduler import scheduler_of
 from tests.support.harness import WAIT_TIMEOUT
@@ -155,17 +154,6 @@ def test_a_standby_does_not_start_its_second_scheduler(store: Store, monkeypatch
     assert len(started) == 2
 
 
-def finish(store: Store, task_id: str, where: str, state: State = State.FAILURE) -> None:
-    """Record an outcome as a worker does: in a result, or only among the entry's runs."""
-    if where == "result":
-        store.app("worker").backend.store_result(
-            task_id, ValueError() if state == "FAILURE" else 3, state.value
-        )
-    else:
-        periodic_runs.note({"id": task_id, ENTRY: "leap"}, state)
-        periodic_runs.flush(client(store, "worker"))
-
-
 def test_marks_only_the_message_of_an_entry(store: Store) -> None:
     scheduler, marks = start(store), []
 
@@ -179,39 +167,15 @@ def test_marks_only_the_message_of_an_entry(store: Store) -> None:
 
 
 def test_keeps_few_runs_of_an_entry_and_holds_them_while_the_store_refuses(store: Store) -> None:
-    for number in range(30):
+    for number in range(50):
         periodic_runs.note({"id": str(number), ENTRY: "leap"}, State.SUCCESS)
     periodic_runs.note({"id": "unfinished", ENTRY: "leap"}, State.RETRY)
     periodic_runs.flush(client(store, "flower"))
-    assert len(periodic_runs.pending) == 30
+    assert len(periodic_runs.pending) == 50
     worker = client(store, "worker")
     wait_until("they are written", lambda: periodic_runs.flush(worker) or not periodic_runs.pending)  # type: ignore[func-returns-value]
     runs = periodic_runs.read(client(store, "scheduler"), "leap")
-    assert [int(run.task_id) for run in runs] == [*range(10, 30)]
-
-
-@pytest.mark.parametrize("where", ["result", "runs"])
-def test_reports_an_entry_whose_last_three_runs_failed_until_one_succeeds(store: Store, where: str) -> None:
-    def problems() -> list[str]:
-        scheduler.app.tasks["add"].ignore_result = where != "result"
-        scheduler.tick()
-        return [problem.what for problem in health.of_schedule(timetable.failures(client(store, "flower")))]
-
-    scheduler = start(store)
-    assert problems() == []
-    *earlier, third, _waiting = (request(store, scheduler, "leap") for _ in range(4))
-    for task_id in earlier:  # after the next run was sent
-        finish(store, task_id, where)
-    assert problems() == []
-    finish(store, third, where)
-    assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
-
-    scheduler.close()
-    scheduler = start(store)
-    assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
-    task_id = request(store, scheduler, "leap")
-    finish(store, task_id, where, State.SUCCESS)
-    assert problems() == []
+    assert [int(run.task_id) for run in runs] == [*range(10, 50)]
 
 
 def test_a_moved_entry_still_lists_its_real_last_run(store: Store) -> None:

@@ -17,7 +17,7 @@ commands = command_group("List periodic tasks, and run one now.")
 
 @commands.command("list")
 def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Show each periodic task's rule, last run and next run.
+    """Show each periodic task's rule, last run, last success and next run.
 
     \b
     Examples:
@@ -32,10 +32,13 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     if as_json:
         print_json(schedule)
         return
-    columns = ("name", "task", "rule", "time zone", "last run", "outcome", "next run")
+    columns = ("name", "task", "rule", "time zone", "last run", "outcome", "last success", "next run")
     table = new_table("Periodic tasks", *columns, whole=("name",))
     for entry in schedule["entries"]:
         last = relative(entry["last_run"]) if entry["last_run"] else "never"
+        success = relative(entry["last_success"]) if entry["last_success"] else "none"
+        if entry["missed"]:
+            success += f" (missed a run {relative(entry['due'])})"
         due = (
             relative(entry["next_run"])
             if entry["next_run"]
@@ -43,8 +46,8 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
             if entry["enabled"]
             else "disabled"
         )
-        cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, entry["outcome"], due)
-        table.add_row(*(Text(readable(cell)) for cell in cells))
+        cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, entry["outcome"])
+        table.add_row(*(Text(readable(cell)) for cell in (*cells, success, due)))
     stdout.print(table if schedule["entries"] else "no periodic tasks")
     for line in (f"active scheduler: {schedule['scheduler'] or 'none'}", *schedule["notes"]):
         print_line(readable(line))

@@ -1,7 +1,8 @@
-"""The outcomes of a schedule entry's latest runs, which workers record for the scheduler.
+"""The starts and outcomes of a schedule entry's latest runs, which workers record for the scheduler.
 
 A periodic task often ignores its result, and the scheduler cannot read a monitor's history. Each entry has
-one short list. No task waits for a write, and a lost record affects only what is shown.
+one short list. No task waits for a write. The scheduler copies the last success into its report, so the
+list may expire between two runs.
 """
 
 from __future__ import annotations
@@ -25,16 +26,17 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: The runs kept of an entry, and the seconds until the list of a removed entry expires.
-_KEPT, _EXPIRY = 20, 40 * 86_400
+#: The records kept of an entry, two for each run, and the seconds until the list of a removed entry expires.
+_KEPT, _EXPIRY = 40, 40 * 86_400
 
 
 class Run(NamedTuple):
-    """A finished run. ``ended`` is a Unix time on the worker's clock."""
+    """The start or the end of a run. ``at`` is a Unix time on the worker's clock."""
 
     task_id: str
     state: str
-    ended: float
+    at: float
+    time_limit: float = 0
 
 
 #: The runs that are not yet written, with their keys. During an outage, the oldest are dropped.
@@ -42,14 +44,15 @@ pending: Final[deque[tuple[str, Run]]] = deque(maxlen=1_000)
 _backoff: Final = Backoff()
 
 
-def note(headers: Mapping[str, Any], state: State) -> None:
-    """Add a delivery's outcome to `pending`, if the scheduler sent the message and this ends its run."""
-    if headers.get(ENTRY) and (state in FINAL or state is State.REPLACED):
-        pending.append((RUNS + headers[ENTRY], Run(headers.get("id", ""), state, time.time())))
+def note(headers: Mapping[str, Any], state: State, time_limit: float | None = None) -> None:
+    """Add ``state`` to `pending`, if the scheduler sent the message and this starts or ends its run."""
+    if headers.get(ENTRY) and (state in FINAL or state in {State.STARTED, State.REPLACED}):
+        run = Run(headers.get("id", ""), state, time.time(), time_limit or 0)
+        pending.append((RUNS + headers[ENTRY], run))
 
 
-def flush(store: redis.Redis) -> None:
-    """Write the `pending` runs. After an error, log it and keep them for a later call."""
+def flush(store: redis.Redis, time_limit: float | None = None) -> None:
+    """Write the `pending` runs, with the node's ``time_limit`` as a default. Log an error, and keep them."""
     if not (pending and _backoff.is_over()):
         return
     runs = []
@@ -58,7 +61,7 @@ def flush(store: redis.Redis) -> None:
             while pending:
                 runs.append(pending.popleft())
                 key, run = runs[-1]
-                commands.rpush(key, json.dumps(run))
+                commands.rpush(key, json.dumps(run._replace(time_limit=run.time_limit or time_limit or 0)))
                 commands.ltrim(key, -_KEPT, -1)
                 commands.expire(key, _EXPIRY)
             commands.execute()
@@ -71,6 +74,6 @@ def flush(store: redis.Redis) -> None:
 
 
 def read(store: redis.Redis, entry: str) -> list[Run]:
-    """Return the latest finished runs of ``entry``, oldest first. A replayed task has several."""
+    """Return the latest records of ``entry``, oldest first. A retried or replayed task has several."""
     values: Any = store.lrange(RUNS + entry, 0, -1)
     return [Run(*json.loads(value)[: len(Run._fields)]) for value in values]

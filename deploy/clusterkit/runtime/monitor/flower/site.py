@@ -23,7 +23,7 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, WRITE_TEST
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.monitor import receivers, timetable
+from clusterkit.runtime.monitor import receivers
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.metrics import Metrics
@@ -145,7 +145,7 @@ class Site:
                 yield "a replica of the result store is down or not in sync"
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
-        yield from (problem.what for problem in health.of_schedule(timetable.failures(self.store)))
+        yield from (problem.what for problem in health.of_schedule(self.store))
         yield from (problem.what for problem in health.of_chords(self.store))
         yield from self._of_nodes()
 

@@ -12,6 +12,7 @@ from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.quorum_members import REDUNDANT, UNKNOWN
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 _MAX_NAMES: Final = 3
 #: A full node has stalled after this many seconds, and this many times the longest run of its tasks.
 _STALLED_AFTER, _STALLED_FACTOR = 60, 3
-#: A periodic task is failing after this many failed runs in a row.
-FAILED_RUNS: Final = 3
 #: Seconds of lag at which the result store counts a replica as down (`min-replicas-max-lag`).
 _MAX_LAG: Final = 10
 #: A task only retries if a node has seen this many retries and no success, in at least this many seconds.
@@ -204,11 +203,13 @@ def of_retries(reports: Collection[Report]) -> Iterator[Problem]:
         yield Problem("failing", queue, what, is_remark=True)
 
 
-def of_schedule(failures: Mapping[str, int]) -> Iterator[Problem]:
-    """Yield each periodic task whose recent runs all failed. ``failures`` is `timetable.failures`."""
-    for name, runs in failures.items():
-        if runs >= FAILED_RUNS:
-            yield Problem("failing", name, f"the last {runs} runs of periodic task {name!r} failed")
+def of_schedule(store: Any) -> Iterator[Problem]:
+    """Yield each periodic task in the result ``store`` that has missed a run."""
+    for entry in timetable.entries(store):
+        if entry["missed"]:
+            name, due = entry["name"], timetable.relative(entry["due"])
+            what = f"periodic task {name!r} was due {due}, and no run has succeeded since"
+            yield Problem("failing", name, what)
 
 
 def of_chords(store: Any) -> Iterator[Problem]:

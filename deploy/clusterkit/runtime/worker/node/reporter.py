@@ -75,7 +75,7 @@ class Reporter:
     def _write_promptly(self) -> None:
         if isinstance(self._consumer.pool, solo.TaskPool) and self._backoff.is_over():
             running.report_solo(self._store, self._consumer.hostname)
-        periodic_runs.flush(self._store)
+        periodic_runs.flush(self._store, getattr(self._consumer.controller, "time_limit", None))
 
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""

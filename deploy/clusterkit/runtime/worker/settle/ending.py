@@ -298,3 +298,5 @@ class EndingRequest(BaseRequest):
             attempt.waited = max(self.time_start - due, 0.0)  # clocks differ
         counters.started(self.type, attempt.waited, redelivered=attempt.redelivered)
         counters.sent_by(sender_of(self.request_dict), self.type, "started")
+        if ENTRY in self.request_dict:
+            periodic_runs.note(self.request_dict, State.STARTED, self.time_limits[0] or self.task.time_limit)
