@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import states
 from celery.canvas import chord, group, maybe_signature
 from celery.exceptions import ChordError, SoftTimeLimitExceeded
-from celery.result import allow_join_result
 from celery.utils.log import get_logger
 from kombu import serialization
 from kombu.exceptions import OperationalError
@@ -23,7 +22,6 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
-from clusterkit.runtime.compat.versions import NEEDS_BACKPORTS
 from clusterkit.runtime.contract import parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
@@ -231,12 +229,9 @@ class ChordBackend(ReplicatedBackend):
         """
         step = "Join"
         try:
-            if (nested := self.restore_group(whole.group_id)) is not None:  # the header contains groups
-                nested.on_ready()
-                # Celery 5.5 and 5.6 can save an id that gets no result. `join_native` would give None for it.
-                join = nested.join if NEEDS_BACKPORTS else nested.join_native
-                with allow_join_result():
-                    results = join(timeout=self.app.conf.result_chord_join_timeout)
+            if saved := self.get(self.get_key_for_group(whole.group_id)):  # the header contains groups
+                by_id = {stored_results.decode(outcome)[1]: outcome for outcome in outcomes}
+                results = self._nested_value(self.decode(saved)["result"], by_id)
             else:
                 results = [self.value_of_outcome(outcome) for outcome in outcomes]
             step = "Callback"
@@ -251,6 +246,21 @@ class ChordBackend(ReplicatedBackend):
             dependents.fail_steps(self, [body, *(body.options.get("chain") or ())], failure, overwrite=False)
             return False
         return True
+
+    def _nested_value(self, saved: Any, outcomes: dict[str, bytes]) -> Any:
+        """Return the result of a task, or a list for a group. ``saved`` is its ``AsyncResult.as_tuple()``.
+
+        Celery reads each result from the task's own key, and passes None for one that has expired.
+        """
+        (task_id, _parent), members = saved
+        if members is not None:
+            return [self._nested_value(member, outcomes) for member in members]
+        if task_id in outcomes:
+            return self.value_of_outcome(outcomes[task_id])
+        meta = self.get_task_meta(task_id)  # Celery 5.5 and 5.6 can save an id that is never counted
+        if meta["status"] != states.SUCCESS:
+            raise LookupError(f"the header task {task_id} has no result")
+        return meta["result"]
 
     def chord_error_from_stack(self, callback: Any, exc: Exception | None = None) -> Any:
         """Fail a chord. Unlike Celery, also fail each task of its body, and the chord that encloses it."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from celery import Celery, Signature, Task, chain, chord, group
+from celery import Celery, Signature, Task, chain, chord, group, uuid
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, Ignore, Reject
 
@@ -23,6 +23,11 @@ __all__ = ["store"]
 TIMEOUT = 60
 #: How often `count` was called, by its argument.
 calls: Counter[str] = Counter()
+
+
+def expire_result(task: Task, task_id: str) -> str:
+    assert task.backend.client.delete(task.backend.get_key_for_task(task_id))
+    return "expired"
 
 
 @pytest.fixture(scope="module")
@@ -61,6 +66,8 @@ def app(store: Store) -> Iterator[Celery]:
     @app.task(name="heard")
     def heard(value: Any) -> Any:
         return value
+
+    app.task(name="expire", bind=True)(expire_result)
 
     @app.task(name="count")
     def count(counted: str) -> None:
@@ -136,6 +143,25 @@ def test_each_error_callback_of_nested_chords_is_called_once(app: Celery, inner_
         end(app, outer.apply_async().id)
     assert end(app, app.signature("heard", ("all callbacks have run",)).apply_async().id)
     assert (calls[f"inner {inner_body}"], calls[f"outer {inner_body}"]) == (1, 1)
+
+
+def test_the_body_gets_a_result_that_has_expired_in_a_nested_header(app: Celery) -> None:
+    """Celery reads the results of a nested header from their keys, and passes None for a missing key."""
+    early, heard = app.signature("add", (1, 2), task_id=uuid()), app.signature("heard")
+    late = chord([app.signature("add", (3, 4))], group(heard.clone(), heard.clone()), app=app)
+    expire = app.signature("heard", (0,)) | app.signature("expire", (early.id,), immutable=True)
+    sent = chord([early, late, expire], heard.clone(), app=app).apply_async()
+    assert end(app, sent.id) == [3, [[7], [7]], "expired"]
+
+
+def test_a_nested_header_with_an_id_that_gets_no_result_fails_the_chord(app: Celery) -> None:
+    """Celery 5.5 and 5.6 can save such an id."""
+    group_id, body = uuid(), app.signature("heard", task_id=uuid())
+    app.GroupResult(group_id, [app.AsyncResult("never-sent")]).save()
+    app.backend.set_chord_size(group_id, 1)
+    app.signature("add", (1, 2)).apply_async(group_id=group_id, group_index=0, chord=body)
+    with pytest.raises(ChordError, match="never-sent has no result"):
+        end(app, body.id)
 
 
 def test_a_frozen_chord_runs_as_often_as_it_is_applied(app: Celery) -> None:
