@@ -52,8 +52,8 @@ class Monitor:
     empty: list[str] = field(default_factory=list)
     dropped: deque[str] = field(default_factory=deque)
 
-    def empty_queues(self) -> list[str]:
-        return self.empty
+    def backlog(self) -> dict[str, int]:
+        return dict.fromkeys(self.empty, 0)
 
     def record(self, *events: Event, gap: float = 0) -> None:
         own = [each | {"uuid": each["uuid"] or self.id} for each in events]

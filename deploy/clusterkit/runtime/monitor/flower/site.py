@@ -169,13 +169,17 @@ class Site:
         """Return the names of the worker nodes that the last deployment started."""
         return list(counters.expected(self.store).get("nodes", ()))
 
-    def empty_queues(self) -> list[str]:
-        """Return the task queues known to have no ready message, and `DELAYED` if no task is delayed."""
+    def backlog(self) -> dict[str, int]:
+        """Return the known numbers of ready messages by task queue, their sum as "", and the `DELAYED`."""
         with contextlib.suppress(RedisError, ClusterkitError, *ERRORS):
             listed = self.cached(self.queues)
-            empty = [queue["name"] for queue in listed["queues"] if queue["ready"] == 0]
-            return empty if listed["delayed"] else [*empty, DELAYED]
-        return []
+            ready = {
+                queue["name"]: queue["ready"] for queue in listed["queues"] if queue["ready"] is not None
+            }
+            if len(ready) == len(listed["queues"]):
+                ready[""] = sum(ready.values())
+            return ready | {DELAYED: listed["delayed"]}
+        return {}
 
     def reports(self) -> dict[str, counters.Report]:
         """Return the latest report of each worker node."""

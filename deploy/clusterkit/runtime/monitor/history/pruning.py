@@ -64,9 +64,10 @@ class Pruner:
             self._delete(rows)
         with self._database as database:
             for step, kept in ((schema.MINUTE, schema.MINUTES_KEPT), (schema.HOUR, seconds)):
-                database.execute(
-                    "DELETE FROM totals WHERE step = ? AND time < ?", (step, time.time() - kept - step)
-                )
+                for table in ("totals", "backlog"):
+                    database.execute(
+                        f"DELETE FROM {table} WHERE step = ? AND time < ?", (step, time.time() - kept - step)
+                    )
             excess = self._value("SELECT count(*) FROM totals") - limit // _LIMIT_PER_TOTAL
             if excess > 0:
                 oldest_total = self._value(f"SELECT time FROM totals ORDER BY time LIMIT 1 OFFSET {excess}")

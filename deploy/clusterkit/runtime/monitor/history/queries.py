@@ -325,6 +325,13 @@ class History:
             for at in range(start, math.ceil(until), step)
         }
 
+    def backlog(self, since: int, step: int, queue: str = "") -> dict[int, int]:
+        """Return the most ready messages for each point of `series` at which the broker was asked."""
+        query = """SELECT time - time % :step, max(ready) FROM backlog
+            WHERE step = :rows AND time >= :since AND queue = :queue GROUP BY 1"""
+        resolution = schema.MINUTE if step % schema.HOUR else schema.HOUR
+        return dict(self._rows(query, step=step, rows=resolution, since=since, queue=queue))
+
     def by_name(self, since: float, until: float, name: str = "", queue: str = "") -> dict[str, Totals]:
         """Return the totals of each task name, for whole minutes, or whole hours beyond two days."""
         resolution = schema.MINUTE if since > time.time() - schema.MINUTES_KEPT else schema.HOUR

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.monitor.history.tasks import Task
     from clusterkit.runtime.monitor.history.writer import Writer
 
-#: Stands for all delayed tasks among the names of empty queues.
+#: Stands for all delayed tasks among the names of queues.
 DELAYED: Final = "*"
 #: Seconds between two looks at the queues, which RabbitMQ has to list.
 _QUEUES_INTERVAL: Final = 15
@@ -42,8 +42,8 @@ class Cluster(Protocol):
     dropped: deque[str]
     """The ids of the failed tasks whose messages were dropped. The review removes them."""
 
-    def empty_queues(self) -> list[str]:
-        """Return the task queues known to have no ready message, and `DELAYED` if no task is delayed."""
+    def backlog(self) -> dict[str, int]:
+        """Return the known numbers of ready messages by task queue, their sum as "", and the `DELAYED`."""
 
 
 class Review:
@@ -71,12 +71,17 @@ class Review:
         if gap := max((gap.until for gap in self._history.gaps() if gap.until <= until), default=0):
             doubtful = self._history.stale(UNFINISHED, before=gap, limit=_MOST)
             self._revise((task.id for task in doubtful), lambda task: task.note_gap(gap))
+        backlog = {}
+        if time.monotonic() > self._next_queues:
+            self._next_queues = time.monotonic() + _QUEUES_INTERVAL
+            backlog = cluster.backlog()
+            with self._writer.database:
+                self._writer.add_backlog(time.time(), backlog)
         if until < time.time() - MAX_LAG:  # the events that explain the cluster's state are yet to come
             return
         self._of_nodes(until - counters.INTERVAL)
-        if time.monotonic() > self._next_queues:
-            self._next_queues = time.monotonic() + _QUEUES_INTERVAL
-            self._of_queues(until - MAX_LAG)
+        if empty := [queue for queue, ready in backlog.items() if queue and not ready]:
+            self._of_queues(empty, until - MAX_LAG)
 
     def _of_store(self, since: float) -> None:
         """Look up each new revoke, and each task that may have stored its own state before `Ignore`."""
@@ -119,9 +124,8 @@ class Review:
         self._revise(ids, judge)
         self._reporting = set(reports)
 
-    def _of_queues(self, before: float) -> None:
+    def _of_queues(self, empty: list[str], before: float) -> None:
         """Doubt the tasks that should be waiting in an empty queue. A purge sends no event."""
-        empty = self._cluster.empty_queues()
         # No message has the id of a replaced task until the last step of its replacement is sent.
         waiting = self._history.stale(IN_BROKER - {State.REPLACED}, before=before, queues=empty, limit=_MOST)
         ids = [task.id for task in waiting]

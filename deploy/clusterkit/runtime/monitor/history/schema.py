@@ -79,6 +79,8 @@ CREATE TABLE IF NOT EXISTS totals (
     cpu_sum, memory_sum, first_failure, first_release, last_failure, wait_histogram, run_histogram,
     PRIMARY KEY (step, time, name, queue)
 ) WITHOUT ROWID;
+-- The most ready messages that the broker reported. The queue '' is the sum of all queues.
+CREATE TABLE IF NOT EXISTS backlog (step, time, queue, ready, PRIMARY KEY (step, time, queue)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS releases (time, name);
 CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
 CREATE TABLE IF NOT EXISTS progress (since, until, pruned DEFAULT 0, digests);

@@ -18,7 +18,7 @@ from clusterkit.runtime.monitor.history.events import Delivery, NodeEvent, Sent
 from clusterkit.runtime.monitor.history.tasks import Task
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator, Mapping
     from pathlib import Path
 
     from clusterkit.runtime.contract.attempts import Attempt
@@ -128,6 +128,18 @@ class Writer:
         if release not in known or (is_start and release != known[-1]):
             # A negative time means that the release was already running.
             self.database.execute("INSERT INTO releases VALUES (?, ?)", (at if is_start else -at, release))
+
+    def add_backlog(self, at: float, ready: Mapping[str, int]) -> None:
+        """Record the number of ``ready`` messages by queue at a Unix time."""
+        self.database.executemany(
+            "INSERT INTO backlog VALUES (?, ?, ?, ?)"
+            " ON CONFLICT (step, time, queue) DO UPDATE SET ready = max(ready, excluded.ready)",
+            [
+                (step, int(at) // step * step, *item)
+                for step in (schema.MINUTE, schema.HOUR)
+                for item in ready.items()
+            ],
+        )
 
     def add_gap(self, since: float, until: float, reason: str) -> None:
         """Record that events between two Unix times may be missing. Adjacent gaps become one."""
