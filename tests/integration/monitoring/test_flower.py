@@ -139,32 +139,6 @@ def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
         page.locator("tr", has_text=name).filter(has_text="Online").wait_for()
 
 
-@pytest.fixture(scope="module")
-def _inspected(login: tuple[str, str, str], cluster: LocalCluster) -> None:
-    """Refresh Flower until it knows every node. By itself it asks once, at start-up, for one second."""
-    url, user, password = login
-    expected = {name for name, _ in cluster.model.expected_nodes()}
-
-    def knows_all() -> bool:
-        path = f"{url}/api/workers?refresh=1"
-        reply = http_get(path, (user, password))
-        nodes = reply.raise_for_status().json()
-        known = {logical(name) for name, node in nodes.items() if {"stats", "active_queues"} <= node.keys()}
-        return known >= expected
-
-    eventually(knows_all, what="every node has answered Flower", cluster=cluster)
-
-
-@pytest.mark.usefixtures("_inspected")
-def test_worker_page_shows_the_pool(page: Page) -> None:
-    page.goto("/workers")
-    # Not a click, which is lost if Flower replaces the row between the press and the release.
-    page.goto(page.get_by_role("link", name="cpu@localhost").evaluate("link => link.href"))
-    page.get_by_role("heading", name="Worker pool options").wait_for()
-    assert "prefork" in page.content()
-    assert "Tasks since the node started" in page.content()
-
-
 @pytest.mark.gate
 def test_task_is_listed_and_its_page_shows_the_details(
     page: Page, cluster: LocalCluster, app: Celery

@@ -62,6 +62,8 @@ _TABS: Final = "".join(
     for page in _PAGES
     if page.tab
 )
+_LOCAL_TIME: Final = """<li class="nav-item d-flex"><label class="nav-link align-self-center" hidden>
+  <input type="checkbox" id="local-time"> Local time</label></li>"""
 #: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
 _EDITS: Final = (
     (
@@ -69,7 +71,6 @@ _EDITS: Final = (
         "</head>",
         f'{{% block head %}}{{% end %}}<link rel="stylesheet" href="/kit/kit.css?v={STARTED}"></head>',
     ),
-    ("base.html", "<main .*?>", r'\g<0>{% block banner %}{% include "banner.html" %}{% end %}'),
     # The kit's pages leave out these scripts, which would look for Flower's tables at the same URLs.
     (
         "base.html",
@@ -80,7 +81,7 @@ _EDITS: Final = (
     ("navbar.html", "(?=<li )", _LINK.replace("NAME", HomePage.name).replace("TAB", "Overview")),
     ("navbar.html", r'"https://flower.readthedocs.io/"([^>]*)Flower documentation', r'"/guide"\1Guide'),
     ("navbar.html", "</ul>", f"{_TABS}</ul>"),
-    ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
+    ("navbar.html", '(?=<li class="nav-item dropdown")', _LOCAL_TIME),
 )
 
 

@@ -8,6 +8,7 @@ import shlex
 import time
 import uuid
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from urllib.parse import urlencode
@@ -137,6 +138,7 @@ class Page(BaseHandler):
             "tasks_url": self.tasks_url,
             "text": readable,
             "word": lambda state: readable(word(state)),
+            "when": _time_element,
             "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",
@@ -220,6 +222,17 @@ class Page(BaseHandler):
             return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:
             return values | {"unavailable": explained(error)}
+
+
+def _time_element(moment: Any) -> str:
+    """Return HTML for a Unix time, in UTC, or for ISO 8601, in its own zone. `kit.js` can make it local."""
+    try:
+        at = (
+            datetime.fromisoformat(moment) if isinstance(moment, str) else datetime.fromtimestamp(moment, UTC)
+        )
+    except (TypeError, ValueError, OverflowError):  # None, or a damaged entry of the result store
+        return ""
+    return f'<time datetime="{at.isoformat(timespec="seconds")}">{at:%Y-%m-%d %H:%M:%S %Z}</time>'
 
 
 def explained(error: ClusterkitError | RedisError) -> str:

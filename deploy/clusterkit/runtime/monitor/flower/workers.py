@@ -1,19 +1,22 @@
-"""The list of worker nodes, and Flower's own page of one worker with the banner."""
+"""The list of worker nodes, and the page of one node."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
-from flower.views.workers import WorkersView, WorkerView
+from flower.views.workers import WorkersView
 from redis.exceptions import RedisError
-from tornado import web
 
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
+from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 
 #: The states of a worker process, best first, and their colours.
 STATES: Final = {"Online": "green", "Not consuming": "yellow", "No heartbeat": "red", "Offline": "red"}
+#: The most running tasks that are listed for one process.
+_LISTED: Final = 50
 _OUTCOMES: Final = ("succeeded", "failed", "retried")
 
 
@@ -40,27 +45,38 @@ class WorkersPage(Page, WorkersView):
         return {"nodes": await read_nodes(self)}
 
 
-class WorkerPage(Page, WorkerView):
-    """Serves Flower's page of one worker process."""
+class WorkerPage(Page):
+    """Shows one node. It replaces Flower's page, whose controls change a node behind the inventory's back."""
 
-    name, path = "worker", "/worker/(.+)"
+    name, path, is_live = "worker", "/worker/(.+)", True
+    colours = STATES
 
-    @web.authenticated
-    async def get(self, *path: str) -> None:
-        """Read the banner's problems, and let Flower show the page."""
-        if self.get_query_argument("format", "") == "json":
-            await super().get(*path)  # type: ignore[misc]  # Tornado's decorator hides the coroutine
-            return
-        self.problems = (await self._values(*path)).get("problems")
-        await WorkerView.get(self, *path)
+    async def contents(self, *path: str) -> dict[str, Any]:
+        """Return the node's `processes`, each with its running `tasks`. No worker is asked."""
+        name = logical(path[0])
+        node = next((node for node in await read_nodes(self) if node["name"] == name), None)
+        processes = [node, *node.pop("others")] if node else [{"state": "Offline"}]
+        for process in processes:
+            process.update(await asyncio.to_thread(_running, process.setdefault("worker", path[0])))
+        return {"node": name, "processes": processes}
 
-    def render(self, *arguments: Any, **values: Any) -> None:
-        """Hide Flower's controls from a viewer."""
-        super().render(*arguments, **values | {"read_only": not self.may_act})
 
-    async def contents(self, *_: str) -> dict[str, Any]:
-        """Return no variables, because Flower inspects the worker."""
-        return {}
+def _running(worker: str) -> dict[str, Any]:
+    """Return the `tasks` that have run longest on a process and the `total`, or a `history_error`."""
+    wanted = Filter(state="STARTED", node=worker)
+    try:
+        total = HISTORY.count(wanted, -1)
+        tasks = HISTORY.search(wanted, _LISTED, max(total - _LISTED, 0))
+    except HistoryError as error:
+        return {"tasks": [], "history_error": str(error)}
+    rows = [
+        {
+            **task_info.listed(task),
+            "seconds": max(time.time() - (task.attempts[-1].started or task.updated), 0),
+        }
+        for task in reversed(tasks)
+    ]
+    return {"tasks": rows, "total": total}
 
 
 async def read_nodes(page: Page) -> list[dict[str, Any]]:
@@ -106,6 +122,8 @@ def _details(report: Report | None) -> dict[str, Any]:
     return {
         "pool": report.pool,
         "release": report.release,
+        "started": report.started,
+        "host": report.host,
         "queues": ", ".join(report.queues),
         "running": f"{report.busy:,} of {report.slots:,}",
         "load": f"{report.host['load']:.2f}" if report.host else "",
