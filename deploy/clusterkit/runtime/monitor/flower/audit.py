@@ -27,7 +27,7 @@ class AuditPage(Page):
                 entry = {"error": "", **json.loads(line)}
                 action = {name: str(entry[name]) for name in ("who", "command", "outcome", "error")}
                 action["command"] = action["command"].removeprefix(AUDIT_PREFIX)
-                action["time"] = f"{datetime.fromisoformat(entry['since']).astimezone(UTC):%Y-%m-%d %H:%M:%S}"
+                action["time"] = str(datetime.fromisoformat(entry["since"]).astimezone(UTC))
                 if search.lower() in " ".join(action.values()).lower():
                     actions.append(action)
         return {"actions": actions, "search": search, "kept": AUDIT_KEPT}

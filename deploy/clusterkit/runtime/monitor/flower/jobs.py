@@ -129,7 +129,7 @@ class Job:
             "share": seen / total,
             "is_running": not self.ended,
             "is_ok": seen == total and not (self.error or done.left or self.warnings),
-            "ended": time.strftime("(%H:%M:%S UTC)", time.gmtime(self.ended)) if self.ended else "",
+            "ended": self.ended or None,
         }
 
 

@@ -1,3 +1,21 @@
+// Shows each <time> in the browser's zone if the reader has chosen that. The choice holds for every page.
+const localTime = document.getElementById("local-time");
+const timeZone = () => localTime.checked ? undefined : "UTC";
+function showTimes() {
+  const format = new Intl.DateTimeFormat("sv", {dateStyle: "short", timeStyle: "long"}); // Swedish dates are ISO 8601
+  for (const time of document.querySelectorAll("time[datetime]")) {
+    time.dataset.served ??= time.textContent;
+    time.textContent = localTime.checked ? format.format(new Date(time.dateTime)) : time.dataset.served;
+  }
+}
+localTime.checked = localStorage.localTime === "true";
+localTime.parentNode.hidden = false;
+localTime.addEventListener("change", () => {
+  localStorage.localTime = localTime.checked;
+  dispatchEvent(new Event("kit-update"));
+});
+addEventListener("kit-update", showTimes);
+showTimes();
 // Updates a visible page every `data-live` seconds, and keeps the focus, open details, selections and typed text.
 const contents = document.getElementById("contents");
 const controls = () => [...contents.querySelectorAll("a, button, summary, input")];
