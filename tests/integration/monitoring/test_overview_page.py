@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,7 @@ from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import eventually, http_get
 
 pytestmark = [pytest.mark.live_services("flower"), pytest.mark.gate]
-FAILURES = 12
+FAILURES, WAITING = 12, 7
 #: Returns the position of the first bar of failures.
 FIRST_BAR = "plots.failures.valToPos(plots.failures.data[0][data.failed.findIndex(Boolean)], 'x')"
 
@@ -42,7 +44,7 @@ def page(
 
     def start(release: str) -> str:
         variables = {"CLUSTERKIT_APP": cluster.model.celery_app, "CLUSTERKIT_RELEASE": release}
-        name = workers.launch(ENTRY, "--pool=threads", "--task-events", **variables)
+        name = workers.launch(ENTRY, "--pool=threads", "--concurrency=4", "--task-events", **variables)
         workers.wait_until_ready(name)
         eventually(
             lambda: release in [event["release"] for event in read("")["events"] if "release" in event],
@@ -52,6 +54,8 @@ def page(
         return name
 
     with contextlib.closing(Workers(cluster, "default", tmp_path_factory.mktemp("overview"))) as workers:
+        for _ in range(WAITING):
+            app.send_task("tasks.probes.echo", queue="io")  # no node consumes this queue
         old = start("good")
         workers.stop(old)
         start("bad")
@@ -79,8 +83,67 @@ def test_names_the_release_before_a_burst_of_failures_and_leads_to_its_tasks(pag
     page.goto("/?period=week&queue=default")
     in_bar = page.evaluate("data.failed.find(Boolean)")
     page.locator("#chart-failures .u-over").click(position={"x": page.evaluate(FIRST_BAR), "y": 50})
-    page.wait_for_url("**/tasks?queue=default&since=*")
+    page.wait_for_url("**/tasks?queue=default&failed_since=*")
     assert rows.count() == rows.filter(has_text="tasks.probes.fail").count() == in_bar
+
+
+def test_finds_the_task_that_slows_a_queue(page: Page, app: Celery) -> None:
+    """One run of 26 s has the longer mean, and 192 runs of 3.7 s the larger sum. The times are scaled."""
+    app.send_task("tasks.probes.allocate", [1, 26 / 50], queue="default")
+    for _ in range(192):
+        app.send_task("tasks.probes.sleep", [3.7 / 50], queue="default")
+    page.goto("/")
+    with page.expect_navigation():
+        page.get_by_label("Queue", exact=True).select_option("default")
+    rows = page.get_by_role("table", name="Busiest tasks").locator("tbody tr")
+    rows.get_by_role("link", name="192", exact=True).wait_for()  # the page updates itself
+    assert rows.locator("th").all_inner_texts()[:2] == ["tasks.probes.sleep", "tasks.probes.allocate"]
+    assert re.fullmatch(r"[\d.]+ m?s", rows.first.locator("[data-label='CPU time']").inner_text())
+    rows.get_by_role("link", name="192", exact=True).click()
+    page.locator("#summary").get_by_text("192 tasks.").wait_for()
+
+
+def test_charts_the_backlog_and_leads_to_its_tasks(page: Page) -> None:
+    def has_backlog(queue: str, ready: int) -> bool:
+        page.goto(f"/?queue={queue}")
+        return ready in page.evaluate("plots.backlog.data[1]")
+
+    eventually(lambda: has_backlog("cpu", 0) and has_backlog("io", WAITING), what="the backlog", every=1)
+    bar = "plots.backlog.valToPos(plots.backlog.data[0][data.backlog.findIndex(Boolean)], 'x')"
+    page.locator("#chart-backlog .u-over").click(position={"x": page.evaluate(bar), "y": 50})
+    page.locator("#summary").get_by_text(f"of {WAITING} waiting in the broker").wait_for()
+
+
+def test_the_page_of_a_node_shows_how_long_its_tasks_have_run_and_has_no_controls(
+    page: Page, app: Celery
+) -> None:
+    page.goto("/workers")
+    page.get_by_role("link", name="default@localhost").click()
+    rows = page.get_by_role("table", name="Running tasks").locator("tbody tr")
+    for seconds in (3_000, 3_001):
+        app.send_task("tasks.probes.sleep", [seconds], queue="default")
+        rows.filter(has_text=str(seconds)).wait_for()
+    assert "3000" in rows.first.inner_text()
+    assert re.fullmatch(r"[1-9]\d*[sm]", rows.first.locator("[data-label='Running for']").inner_text())
+    assert "threads" in page.locator("#contents dl").first.inner_text()
+    assert not page.locator("main :is(form, button, input)").count()
+    browser.check_layout(page, "worker")
+
+
+def test_times_can_be_local_on_every_page(page: Page) -> None:
+    kathmandu = timezone(timedelta(hours=5, minutes=45))
+    devtools = page.context.new_cdp_session(page)
+    devtools.send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kathmandu"})
+    page.goto("/")
+    assert page.locator("time").first.inner_text().endswith(" UTC")
+    page.get_by_label("Local time").check()
+    assert page.evaluate("clock(0)") == "05:30", "the charts use the zone too, which had this offset in 1970"
+    for path in ("/", "/tasks", "/worker/default@localhost"):
+        page.goto(path)
+        moment, shown = page.locator("time").first.evaluate("(time) => [time.dateTime, time.textContent]")
+        assert shown == f"{datetime.fromisoformat(moment).astimezone(kathmandu):%Y-%m-%d %H:%M:%S} GMT+5:45"
+    page.get_by_label("Local time").uncheck()
+    assert page.locator("time").first.inner_text().endswith(" UTC")
 
 
 def test_a_replaced_node_has_one_row_that_fits_a_phone(page: Page) -> None:

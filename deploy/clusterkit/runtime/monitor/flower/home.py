@@ -7,7 +7,6 @@ import contextlib
 import threading
 import time
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from redis.exceptions import RedisError
 
@@ -18,12 +17,11 @@ from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.flower.workers import read_nodes
 from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
-from clusterkit.runtime.monitor.history.schema import HOUR
+from clusterkit.runtime.monitor.history.schema import HOUR, MINUTE
 from clusterkit.runtime.monitor.queues import health
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
 _REUSE: Final = 30
-_MINUTE: Final = 60
 #: Period, task name and queue -> when the summary expires on the monotonic clock, and the summary.
 _summaries: Final[dict[tuple[str, str, str], tuple[float, dict[str, Any]]]] = {}
 _lock: Final = threading.Lock()
@@ -45,55 +43,53 @@ class HomePage(Page):
         nodes = await read_nodes(self)
         values["online"] = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
         # The banner names a killed node only when its last report has expired.
-        remarks += [
-            f"worker node {node['name']} sends no heartbeat"
+        remarks |= {
+            f"worker node {node['name']} sends no heartbeat": {"worker": node["worker"]}
             for node in nodes
             if node["state"] == "No heartbeat"
-        ]
+        }
         try:
             values |= await asyncio.to_thread(_past, period, **chosen)
         except HistoryError as error:
             values |= {"charts": None, "events": []}
-            remarks.append(str(error))
-        remarks += [
-            f"task {event['name']} is failing now" for event in values["events"] if event.get("is_current")
-        ]
+            remarks[str(error)] = {}
+        remarks |= {
+            f"task {event['name']} is failing now": {
+                "name": event["name"],
+                "failed_since": int(event["time"]),
+            }
+            for event in values["events"]
+            if event.get("is_current")
+        }
         return values | {"chosen": chosen, "queues": [*self.site.file.queues]}
 
     def _present(self) -> dict[str, Any]:
         counts: dict[str, int] = {}
-        remarks: list[str] = []
+        remarks: dict[str, dict[str, str]] = {}  # a sentence -> the filters of its tasks
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
             overview = self.site.cached(self.site.queues)
             queues = overview["queues"]
             counts["delayed"] = overview["delayed"]
             if all(queue["ready"] is not None for queue in queues):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
-            remarks += [
-                f"queue {queue['name']} is paused: {queue['paused']['reason']}"
+            remarks |= {
+                f"queue {queue['name']} is paused: {queue['paused']['reason']}": {"queue": queue["name"]}
                 for queue in queues
                 if queue["paused"]
-            ]
-            remarks += [
-                problem.what for problem in health.of_retries(self.site.cached(self.site.reports).values())
-            ]
+            }
+            retries = health.of_retries(self.site.cached(self.site.reports).values())
+            remarks |= {problem.what: {"state": "RETRY"} for problem in retries}
         if self.site.recorder and (remark := self.site.recorder.period.remark):
-            remarks.append(f"{remark}; to keep more, raise history_max_mib")
+            remarks[f"{remark}; to keep more, raise history_max_mib"] = {}
         return {"counts": counts, "remarks": remarks}
 
     def get_template_namespace(self) -> dict[str, Any]:
-        """Add the functions that format times and links."""
+        """Add the functions that format durations."""
         return super().get_template_namespace() | {
             "periods": summary.PERIODS,
-            "utc": lambda moment: time.strftime("%a %d %b %H:%M:%S", time.gmtime(moment)),
             "duration": duration,
             "seconds": _run_time,
-            "link": self._link,
         }
-
-    def _link(self, page: str, chosen: dict[str, str], **changes: object) -> str:
-        query = {key: value for key, value in (chosen | changes).items() if value}
-        return f"{self.reverse_url(page)}?{urlencode(query)}"
 
 
 def _past(period: str, name: str, queue: str) -> dict[str, Any]:
@@ -116,4 +112,6 @@ def _run_time(seconds: float | None) -> str:
         return "unknown"
     if seconds < 1:
         return f"{seconds * 1000:.1f} ms"
-    return f"{seconds:.1f} s" if seconds < _MINUTE else duration(round(seconds))
+    if seconds < MINUTE:
+        return f"{seconds:.1f} s"
+    return f"{seconds / MINUTE:.1f} min" if seconds < HOUR else f"{seconds / HOUR:,.1f} h"

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 _WEEK: Final = 7 * 24 * HOUR
 #: The seconds of each period, and of one point in its charts.
 PERIODS: Final = {"hour": (HOUR, MINUTE), "day": (24 * HOUR, 15 * MINUTE), "week": (_WEEK, HOUR)}
+_OUTCOMES: Final = ("succeeded", "failed", "retried")
 #: The number of task names in each ranking.
 _RANKED: Final = 5
 #: In a burst, at least `_MIN_EXCESS` more runs of a task fail than this share of them.
@@ -30,8 +31,8 @@ _CALM: Final = 15 * MINUTE
 def read(history: History, period: str, now: float, name: str = "", queue: str = "") -> dict[str, Any]:
     """Return the ``period`` up to ``now`` as JSON values, optionally for one task ``name`` or ``queue``.
 
-    ``charts`` has a list for each field of `Totals`, with None where nothing is known. ``events`` has the
-    releases, gaps and bursts of failures, newest first.
+    ``charts`` has a list for each outcome, each field of `Percentiles` and the `backlog`, with None where
+    nothing is known. ``events`` has the releases, gaps and bursts of failures, newest first.
 
     Raises:
         HistoryError: the history cannot be read.
@@ -48,14 +49,17 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
         if mark.kind != "seen"
     ]
     charts: dict[str, Any] = {"step": step, "time": [*points], "gaps": unknown, "releases": lines}
+    percentiles = history.percentiles(since, now, step, name, queue)
+    charts["backlog"] = [*map(history.backlog(since, step, queue).get, points)]
     for start, totals in points.items():
         is_unknown = totals == Totals() and any(
             gap.since < start + step and start < gap.until for gap in unknown
         )
-        for field, value in _measured(totals).items():
+        outcomes = {field: getattr(totals, field) for field in _OUTCOMES}
+        for field, value in (outcomes | percentiles[start]._asdict()).items():
             charts.setdefault(field, []).append(None if is_unknown else value)
     tasks = [
-        {"name": task, **_measured(totals)}
+        {"name": task, **totals._asdict()}
         for task, totals in history.by_name(since, now, name, queue).items()
     ]
     failing = _ranked(tasks, "failed")
@@ -68,16 +72,11 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
     return {
         "since": since,
         "charts": charts,
-        "totals": {field: sum(task[field] for task in tasks) for field in ("succeeded", "failed", "retried")},
+        "totals": {field: sum(task[field] for task in tasks) for field in _OUTCOMES},
         "failing": failing,
-        "slowest": _ranked(tasks, "run_mean"),
+        "busiest": _ranked(tasks, "run_sum"),
         "events": sorted(events, key=itemgetter("time"), reverse=True),
     }
-
-
-def _measured(totals: Totals) -> dict[str, Any]:
-    values = totals._asdict()
-    return values | {f"{kind}_max": None for kind in ("wait", "run") if values[f"{kind}_mean"] is None}
 
 
 def _ranked(tasks: list[dict[str, Any]], field: str) -> list[dict[str, Any]]:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from clusterkit.runtime.monitor.history import summary
+from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import History
-from clusterkit.runtime.monitor.history.writer import Event
-from tests.support.inputs.task_events import record, run
+from clusterkit.runtime.monitor.history.writer import Event, Writer
+from tests.support.inputs.task_events import event, record, run
 
 HOUR = 3_600
 NOW = int(time.time()) // HOUR * HOUR
@@ -69,8 +71,34 @@ def test_charts_tell_an_idle_minute_from_an_unrecorded_one(tmp_path: Path) -> No
     history = record(tmp_path / "file", ended([230, 30]), gaps=[(NOW - 120, NOW - 50, "the disk was full")])
     found = summary.read(history, "hour", NOW)
     assert found["charts"]["succeeded"][-5:] == [None, 1, 0, None, 1]
-    assert found["charts"]["run_max"][-5:] == [None, 2, None, None, 2]
+    assert [run and round(run) for run in found["charts"]["run_p95"][-5:]] == [None, 2, None, None, 2]
     assert [event["reason"] for event in found["events"]] == ["the disk was full"]
+
+
+def test_ranks_by_total_time_and_charts_the_median_apart_from_the_tail(tmp_path: Path) -> None:
+    events = []
+    for number, (name, seconds) in enumerate(
+        [("once", 26.0)] + [("often", 3.7)] * 192 + [("tail", 9.0)] * 20
+    ):
+        events += run(str(number), NOW - 30, name)[:2]
+        events.append(event("succeeded", str(number), NOW - 1, runtime=seconds, cpu=0.5, memory=1_000))
+    overview = summary.read(record(tmp_path / "file", events), "hour", NOW)
+    ranking = [(task["name"], task["cpu_sum"], task["memory_sum"]) for task in overview["busiest"]]
+    assert ranking == [("often", 96, 192_000), ("tail", 10, 20_000), ("once", 0.5, 1_000)]
+    last = [overview["charts"][field][-1] for field in ("run_median", "run_p95")]
+    assert last == pytest.approx([3.7, 9], rel=0.1)
+
+
+def test_the_backlog_is_the_peak_of_each_point_and_unknown_without_a_sample(tmp_path: Path) -> None:
+    history, writer = record(tmp_path / "file"), Writer(tmp_path / "file")
+    with closing(writer.database):
+        with writer.database:
+            for age, io, cpu in ((30 * 24 * HOUR, 1, 1), (170, 9, 0), (150, 4, 6), (30, 0, 0)):
+                writer.add_backlog(NOW - age, {"io": io, "cpu": cpu, "": io + cpu})
+        Pruner(writer.database).by_age(7 * 24 * HOUR, 2**30)
+    assert summary.read(history, "hour", NOW)["charts"]["backlog"][-3:] == [10, None, 0]
+    assert summary.read(history, "hour", NOW, queue="io")["charts"]["backlog"][-3:] == [9, None, 0]
+    assert history.backlog(0, HOUR) == {NOW - HOUR: 10}
 
 
 @pytest.mark.parametrize(("chosen", "failed"), [({}, [2, 1]), ({"name": "a"}, [1]), ({"queue": "io"}, [])])

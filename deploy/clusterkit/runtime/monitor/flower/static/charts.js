@@ -11,15 +11,16 @@ const DURATIONS = [1e-5, 1e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 
 const CHARTS = {
   throughput: {format: count, series: [["succeeded", "Succeeded", "success"]]},
   failures: {format: count, series: [["failed", "Failed", "danger"], ["retried", "Retried", "warning"]]},
-  wait: {format: seconds, series: [["wait_mean", "Mean", "success"], ["wait_max", "Longest", "text-muted"]]},
-  run: {format: seconds, series: [["run_mean", "Mean", "success"], ["run_max", "Longest", "text-muted"]]},
+  wait: {format: seconds, series: [["wait_median", "Median", "success"], ["wait_p95", "95th percentile", "text-muted"]]},
+  run: {format: seconds, series: [["run_median", "Median", "success"], ["run_p95", "95th percentile", "text-muted"]]},
+  backlog: {format: count, series: [["backlog", "Waiting", "warning"]]},
 };
 const plots = {};
 let data;
 const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--flower-${name}`);
-const utc = (time) => new Date(time * 1000).toUTCString(); // "Sun, 03 Jan 2027 04:05:00 GMT"
-const day = (time) => utc(time).slice(0, 7).replace(",", "");
-const clock = (time) => utc(time).slice(17, 22);
+const inZone = (options) => (time) => new Date(time * 1000).toLocaleString("en-GB", {...options, timeZone: timeZone()});
+const day = inZone({weekday: "short", day: "2-digit"});
+const clock = inZone({timeStyle: "short"});
 
 // A new history fills the chart from its start, the end of the first gap, with at least eight points.
 function timeRange() {
@@ -61,25 +62,26 @@ const nearest = (plot, index) => [0, -1, 1, -2, 2].map((offset) => index + offse
 function listTasks(name, event) {
   const plot = plots[name];
   const index = nearest(plot, plot.posToIdx(event.clientX - plot.over.getBoundingClientRect().left));
-  const state = name === "failures" && data.failed[index] ? "&state=FAILURE" : "";
-  const since = data.time[index];
-  location.href = `${document.getElementById("charts").dataset.tasks}&since=${since}&until=${since + data.step}${state}`;
+  const since = data.time[index], prefix = name === "failures" && data.failed[index] ? "failed_" : "";
+  const filters = name === "backlog" ? "state=WAITING" : `${prefix}since=${since}&${prefix}until=${since + data.step}`;
+  location.href = `${document.getElementById("charts").dataset.tasks}&${filters}`;
 }
 
 function create(name, {format, series}) {
   const axis = {stroke: () => colour("text-muted"), grid: {stroke: "#8882", width: 1}, ticks: {show: false}};
-  const period = (middle) => `${day(middle)} ${clock(middle - data.step / 2)}–${clock(middle + data.step / 2)}`;
+  const period = (middle) => `${day(middle)} ${clock(middle - data.step / 2)}–${clock(middle + data.step / 2)} ${timeZone() ?? "local"}`;
   const plot = new uPlot({
     width: 300,
     height: HEIGHT,
+    tzDate: (time) => timeZone() ? uPlot.tzDate(new Date(time * 1000), "Etc/UTC") : new Date(time * 1000),
     padding: [20, 22, 0, 0],
     cursor: {y: false, drag: {x: false}, dataIdx: (plot, _, index) => nearest(plot, index)},
     scales: {
-      x: {time: false, range: timeRange},
+      x: {range: timeRange},
       y: {range: (_, min, max) => [0, format === count ? Math.max(max * 1.05, 4) : max * 1.05 || 1]},
     },
     axes: [
-      {...axis, size: 26, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => time % 86400 ? clock(time) : day(time))},
+      {...axis, size: 26, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => clock(time) === "00:00" ? day(time) : clock(time))},
       {...axis, size: 64, ...(format === seconds && {incrs: DURATIONS}), values: (_, values) => values.map(format)},
     ],
     series: [
