@@ -87,12 +87,6 @@ def settings(cluster: Cluster) -> dict[str, Any]:
     return {key: value for key, value in reader.explicit.items() if key != "extends"}
 
 
-def shared_file(directory: Path) -> Path | None:
-    """Return the settings file named by the inventory's `extends` key, or None. Skip inventory validation."""
-    name = _Loader(directory, directory, directory).extends()
-    return directory.parent / Path(name).name if SHARED_FILE.fullmatch(name) else None
-
-
 def _find(cluster: str | Path, root: Path) -> Path:
     named = root / "deploy" / "clusters" / cluster
     if _CLUSTER_NAME.fullmatch(str(cluster)) and named.is_dir():
@@ -138,10 +132,6 @@ class _Loader:
         if self.problems or settings is None:
             raise self._error()
         return omitted.with_app_settings(self._cluster(settings, groups), self.raw)
-
-    def extends(self) -> str:
-        self._read_all_variables()
-        return str(self.raw.get("extends", ""))
 
     def _check_directory(self) -> None:
         if not _CLUSTER_NAME.fullmatch(self.directory.name):
