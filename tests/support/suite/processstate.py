@@ -135,13 +135,13 @@ def _runtime() -> Iterator[Undo]:
 
 
 def _reporters() -> Undo:
-    """Silence the thread of each new solo node. It never ends, and would drain later tests' histories."""
+    """Silence the thread of each new solo node. It never ends, and would drain later tests' records."""
     before = set(threading.enumerate())
 
     def undo() -> None:
         for thread in set(threading.enumerate()) - before:
             if isinstance(reporter := getattr(vars(thread).get("_target"), "__self__", None), Reporter):
-                vars(reporter).update(report=list, _write_history=list)
+                vars(reporter).update(report=list, _write_promptly=list)
 
     return undo
 
