@@ -189,7 +189,7 @@ def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) 
         "workers": "since each worker node started",
         "tasks": "The history since",
         "queues": "averages of the last minute",
-        "schedule": "last and next run",
+        "schedule": "last success and next run",
     }
     styles = set()
     for path, period in periods.items():
