@@ -65,7 +65,7 @@ def fill(cluster: LocalCluster, total: int) -> None:
         eventually(lambda: cluster.waiting(FAILED) == total, what="all failures are queued")
 
 
-def first_view(cluster: LocalCluster, path: str, total: int) -> float:
+def first_view(cluster: LocalCluster, path: str, total: int, *needs: subprocess.Popen[bytes]) -> float:
     """Return the seconds from the first request of ``path`` until the page has the groups of all failures."""
     login = "admin", secrets.of(cluster.model).flower["admin"]
     url = f"http://127.0.0.1:{cluster.model.ports.flower}"
@@ -80,24 +80,25 @@ def first_view(cluster: LocalCluster, path: str, total: int) -> float:
             page = web.get(path).raise_for_status().text
             return "Counts by error" in page and f"Retry all {total:,}" in page
 
-        eventually(is_up, what="Flower answers", every=0.5)
+        eventually(is_up, what="Flower answers", every=0.5, needs=needs)
         eventually(lambda: cluster.waiting(FAILED) == total, what="the queue is free")
         started = time.perf_counter()
-        eventually(is_complete, what="the groups", every=0.25)  # the older page says that it is reading
+        eventually(is_complete, what="the groups", every=1)  # as the older page reloads while it reads
         return time.perf_counter() - started
 
 
 def measure(cluster: LocalCluster, against: Path, folder: Path, total: int, repeats: int) -> None:
     """Print the time of both versions in each round, and the median of their ratios."""
     deployed = psutil.Process(cluster.pid_of("flower"))
-    command, environment = deployed.cmdline(), deployed.environ() | {"PYTHONPATH": str(against / "deploy")}
+    command, environment = deployed.cmdline(), deployed.environ()
+    environment |= {"PYTHONPATH": str(against / "deploy"), "PYTHONDONTWRITEBYTECODE": "1"}
     fill(cluster, total)
     ratios = []
     for _ in range(repeats):
         own = first_view(cluster, "/tasks?state=failed", total)
         with cluster.without("flower"), subprocess.Popen(command, env=environment, cwd=folder) as flower:
             try:
-                other = first_view(cluster, "/failures", total)
+                other = first_view(cluster, "/failures", total, flower)
             finally:
                 flower.terminate()
         ratios.append(own / other)
