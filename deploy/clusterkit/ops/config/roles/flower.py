@@ -111,7 +111,10 @@ def services_in(
         "max_mib": cluster.history_max_mib,
         "reserve_mib": sizes.history_disk_reserve(cluster),
     }
-    history: File = {"path": f"{directory}/history.json", "content": json.dumps(recorder, indent=4)}
+    history: File = {"path": f"{directory}/recorder.json", "content": json.dumps(recorder, indent=4)}
+    # After a rollback to 1.0.0rc2, Flower reads this file, and needs a number. 2048 was its default.
+    sized = recorder | {"max_mib": cluster.history_max_mib or 2_048}
+    of_rc2: File = {"path": f"{directory}/history.json", "content": json.dumps(sized, indent=4)}
     known = logins.Logins({**cluster.logins, logins.COMMANDS: "viewer"}, secrets.flower_passwords)
     people: File = {"path": f"{directory}/{logins.FILE}", "content": json.dumps(asdict(known), indent=4)}
     basic_auth = [
@@ -131,9 +134,9 @@ def services_in(
     )
     settings: File = {"path": f"{directory}/flower.py", "content": content, "validate": _CHECK_SYNTAX}
     command = f"python -P {launcher['path']} flower --conf={settings['path']}"
-    services.append(service("flower", command, launcher, retry, history, people, settings))
+    services.append(service("flower", command, launcher, retry, history, of_rc2, people, settings))
     guide: File = {"path": f"{directory}/guide.html", "content": _guide()}
-    files = [own, retry, file, launcher, history, people, settings, guide]
+    files = [own, retry, file, launcher, history, of_rc2, people, settings, guide]
     return service_set(
         cluster,
         "flower",

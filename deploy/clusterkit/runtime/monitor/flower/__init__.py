@@ -103,7 +103,7 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
             logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
     site = Site(retry_file, broker_api, broker_ca)
-    site.recorder = recording.start(site.folder / "history.json")
+    site.recorder = recording.start(site.folder / "recorder.json")
     site.recorder.cluster = site
     known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]

@@ -35,6 +35,14 @@ def options(cluster: Cluster, passwords: Secrets = SECRETS) -> dict[str, Any]:
     return settings | {"page": install.call_args.kwargs}
 
 
+def test_a_rollback_to_rc2_gets_a_size_for_its_history(inventory: Inventory) -> None:
+    written = files(inventory.load(), SECRETS)
+    assert json.loads(written["recorder.json"])["max_mib"] is None
+    of_rc2 = json.loads(written["history.json"])
+    assert of_rc2.keys() == {"days", "arguments", "silent_queues", "max_mib", "reserve_mib"}
+    assert of_rc2["max_mib"] == 2_048
+
+
 def test_a_rollback_to_rc2_gets_its_arguments_and_makes_no_viewer_an_administrator(
     inventory: Inventory,
 ) -> None:
