@@ -94,19 +94,24 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    here, settings = Path(__file__).parent, flower.urls.settings
-    paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
-    templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
-    for name, pattern, replacement in _EDITS:
-        templates[name], matches = re.subn(pattern, replacement, templates[name], count=1)
-        if not matches:
-            logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
-    settings["template_loader"] = template.DictLoader(templates)
+    settings = flower.urls.settings
+    settings["template_loader"] = template.DictLoader(edited_templates(Path(settings["template_path"])))
     site = Site(retry_file, broker_api, broker_ca)
     site.recorder = recording.start(site.folder / "recorder.json")
     site.recorder.cluster = site
     known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
+
+
+def edited_templates(folder: Path) -> dict[str, str]:
+    """Return the kit's templates, and Flower's from ``folder`` with the kit's edits, by name."""
+    paths = [*folder.glob("*.html"), *Path(__file__).parent.glob("templates/*.html")]
+    templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
+    for name, pattern, replacement in _EDITS:
+        templates[name], matches = re.subn(pattern, replacement, templates[name], count=1)
+        if not matches:
+            logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
+    return templates
 
 
 def routes(site: Site) -> list[URLSpec]:

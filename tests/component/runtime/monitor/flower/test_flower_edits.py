@@ -1,30 +1,24 @@
-"""The kit's edits of Flower's templates. Installing them changes the process, so a child does it."""
+"""The kit's edits of Flower's templates."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from importlib import resources
 from pathlib import Path
 
-INSTALL = """
-import sys
-import flower.urls
-from clusterkit.runtime.monitor.flower import install
+import pytest
 
-flower.urls.settings["template_path"] = sys.argv[1]
-install()
-"""
+from clusterkit.runtime.monitor.flower import edited_templates
 
 
-def test_warns_only_of_the_edit_whose_template_has_changed(tmp_path: Path) -> None:
+def test_warns_only_of_the_edit_whose_template_has_changed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     templates = tmp_path / "templates"
     shutil.copytree(str(resources.files("flower") / "templates"), templates)
-    page = templates / "worker.html"
-    page.write_text(page.read_text().replace(">Processed tasks<", ">Done<"))
-    done = subprocess.run(
-        [sys.executable, "-c", INSTALL, templates], capture_output=True, text=True, check=True
-    )
-    (warning,) = (line for line in done.stderr.splitlines() if "skipped an edit" in line)
-    assert "worker.html: it has no '>Processed tasks<'" in warning
+    page = templates / "navbar.html"
+    page.write_text(page.read_text().replace(">Broker<", ">Queues<"))
+    assert "Overview" in edited_templates(templates)["navbar.html"]
+    (warning,) = caplog.messages
+    assert "navbar.html: it has no" in warning
+    assert ">Broker<" in warning
