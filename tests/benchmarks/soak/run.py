@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import tempfile
@@ -349,9 +350,11 @@ class Soak:
             trust_env=False,
             verify=False,  # noqa: S501 - plain HTTP; loading the CAs would count as the page's time
         )
-        error = response.text.partition('<div class="alert alert-danger" role="alert">')[2]
-        if error or not response.is_success:
-            raise MeasureError(f"/{path}: status {response.status_code} {error.partition('</div>')[0]}")
+        errors = re.findall(
+            r'(?s)<div class="alert alert-danger[^>]* role="alert">(.*?)</div>', response.text
+        )
+        if errors or not response.is_success:
+            raise MeasureError(f"/{path}: status {response.status_code} {' '.join(errors)}")
         return response.text
 
     def page(self, path: str, expected: str = "</html>") -> str:
