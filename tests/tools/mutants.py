@@ -86,8 +86,10 @@ GROUPS = {
             "ops/health/jobs": "faults _replica",
             "ops/health/status": "_serving",
             "runtime/monitor/queues/health": "of_broker replicas_in_sync of_queues of_stalls of_retries"
-            " missing_replicas _of_length",
+            " missing_replicas _of_length of_chords",
             "runtime/monitor/quorum_members": "members_down",
+            "runtime/monitor/history/review": "run _of_nodes",
+            "ops/config/monitoring": "tells_nobody",
         },
         [
             "tests/unit/ops/health/test_probes.py",
@@ -95,7 +97,14 @@ GROUPS = {
             "tests/unit/ops/health/test_status.py",
             "tests/unit/runtime/worker/node/test_standstill.py",
             "tests/unit/runtime/worker/test_retrying.py",
+            "tests/unit/ops/cli/test_up.py",
+            "tests/component/runtime/worker/test_reconciler.py::test_only_an_overdue_or_expired_chord_is_a_problem",
+            "tests/component/runtime/monitor/test_task_info.py",
         ],
+    ),
+    "access": Group(
+        {"runtime/monitor/flower/access": "prepare _person", "runtime/contract/logins": "identify _accepts"},
+        ["tests/unit/runtime/monitor/flower/test_access.py"],
     ),
     "restart": Group(
         {

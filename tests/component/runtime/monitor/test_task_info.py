@@ -17,7 +17,9 @@ import pytest
 from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
-from redis import Redis
+from redis import Redis, RedisError
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from clusterkit.ops.cli.tasks import task as command
 from clusterkit.runtime.compat.amqp.delays import delayed_key
@@ -190,6 +192,14 @@ def test_the_task_of_a_silent_node_is_interrupted_when_the_node_starts_again(mon
     assert monitor.reviewed() == ("UNKNOWN", "INTERRUPTED")
     monitor.record(SUCCEEDED)  # it was late
     assert monitor.reviewed() == ("SUCCESS", "SUCCESS")
+
+
+def test_a_store_that_does_not_answer_is_no_evidence_of_a_silent_node(monitor: Monitor) -> None:
+    monitor.record(*STARTED)
+    absent = Redis(unix_socket_path=f"{monitor.path}.absent", retry=Retry(NoBackoff(), 0))
+    with pytest.raises(RedisError):
+        replace(monitor, store=absent).reviewed()
+    assert [task.state for task in History(monitor.path).search(Filter())] == [State.STARTED]
 
 
 def test_a_recorder_that_is_behind_does_not_judge_the_nodes(monitor: Monitor) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.store import chord_state
+from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.worker import reconciler
 from tests.support.servers.resultstore import Store, running, wait_until
 
@@ -92,6 +94,23 @@ def test_an_interrupted_send_calls_no_error_callback_and_outlasts_the_results(ch
     assert chord.admin.ttl(chord.backend.get_key_for_group(chord.id, ".j")) > chord.backend.expires
     chord.reconcile_later()
     assert chord.ended == [[0, 1]]
+
+
+def test_only_an_overdue_or_expired_chord_is_a_problem(chord: Chord) -> None:
+    def problems() -> list[tuple[str, str]]:
+        return [(problem.name, problem.what) for problem in health.of_chords(chord.admin)]
+
+    chord.errors = [OperationalError("no confirm")]
+    chord.count(1)
+    assert problems() == [], "the reconciler still has time"
+    chord.admin.zincrby(chord_records.INDEX, -5 * chord_records.OVERDUE, chord.id)
+    ((name, what),) = problems()
+    assert name == "overdue"
+    assert re.fullmatch(rf"1 chord overdue by up to 10 ?m.* for body\[{chord.body.id}]", what)
+    chord.admin.delete(chord_records.key(chord.id))
+    ((name, what),) = problems()
+    assert name == "expired"
+    assert re.fullmatch(f"1 chord can no longer finish.* group {chord.id}", what)
 
 
 def test_a_body_is_not_sent_after_its_error_callback(chord: Chord) -> None:

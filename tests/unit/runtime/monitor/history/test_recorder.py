@@ -10,10 +10,14 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import kombu
 import pytest
+from redis import Redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from clusterkit.ops.queues import transport
 from clusterkit.runtime.contract import notices
@@ -58,10 +62,11 @@ class Monitor:
         eventually(is_current, what="the recorder has caught up")
 
     @contextlib.contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self, cluster: Any = None) -> Iterator[None]:
         thread = recorder.Recorder(
             self.broker, self.history.path, days=7, max_mib=32, reserve_mib=0, arguments=True
         )
+        thread.cluster = cluster
         thread.start()
         try:
             self.catch_up()
@@ -139,6 +144,16 @@ def test_keeps_the_events_that_a_full_disk_refused(monitor: Monitor, monkeypatch
     with monitor.recording():
         assert errors == ["database or disk is full"]
         assert (monitor.history.count(Filter()), len(monitor.history.gaps())) == (255, 0)
+
+
+def test_records_while_the_result_store_does_not_answer(
+    monitor: Monitor, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = Redis(unix_socket_path=str(tmp_path / "absent"), retry=Retry(NoBackoff(), 0))
+    with monitor.recording(SimpleNamespace(store=store)):
+        monitor.run_tasks(5)
+    assert (monitor.history.count(Filter(state="SUCCESS")), monitor.history.gaps()) == (10, [])
+    assert {line.partition(";")[0] for line in caplog.messages} == {"cannot review the task history"}
 
 
 def test_a_history_that_is_far_behind_is_a_problem(tmp_path: Path) -> None:

@@ -1,0 +1,93 @@
+"""The check of logins and roles that precedes each of Flower's handlers, over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+from tornado import httpserver, testing, web
+
+from clusterkit.runtime.contract.logins import PROXY, PROXY_HEADER, Logins
+from clusterkit.runtime.monitor.flower import access
+
+LOGINS = Logins(
+    {
+        "ann": "administrator",
+        "vic": "viewer",
+        "ann@example.org": "administrator",
+        "vic@example.org": "viewer",
+    },
+    {"ann": "ann's", "vic": "vic's", PROXY: "the proxy's"},
+)
+ANN, VIC, FROM_PROXY = ((name, LOGINS.passwords[name]) for name in ("ann", "vic", PROXY))
+
+
+class Open(web.RequestHandler):
+    """A handler that checks nothing itself."""
+
+    def get(self) -> None:
+        self.write("handled")
+
+    post = put = patch = delete = get
+
+
+class Restricted(Open):
+    """A page for administrators."""
+
+    is_restricted = True
+
+
+def ask(request: str, login: tuple[str, str] | None, person: str = "") -> int:
+    """Return the status of ``request``, such as `GET /`. Only with 200 may the handler have run."""
+    site: Any = SimpleNamespace(audit=lambda *_: "")
+    routes = web.url("/audit", Restricted), web.url("/.*", Open)
+    method, path = request.split()
+
+    async def send() -> httpx.Response:
+        listener, port = testing.bind_unused_port()
+        server = httpserver.HTTPServer(
+            web.Application([access.guarded(route, LOGINS, site) for route in routes])
+        )
+        server.add_socket(listener)
+        headers = {PROXY_HEADER: person} if person else {}
+        async with httpx.AsyncClient(auth=login, headers=headers, trust_env=False, timeout=60) as client:
+            response = await client.request(method, f"http://127.0.0.1:{port}{path}")
+        server.stop()
+        await server.close_all_connections()
+        return response
+
+    response = asyncio.run(send())
+    assert ("handled" in response.text) is response.is_success
+    return response.status_code
+
+
+@pytest.mark.parametrize("action", ["POST /", "PUT /", "PATCH /", "DELETE /", "POST /metrics", "GET /audit"])
+def test_only_an_administrator_acts_or_opens_a_restricted_page(action: str) -> None:
+    assert [ask(action, login) for login in (ANN, VIC, None)] == [200, 403, 401]
+
+
+def test_a_viewer_reads_and_only_the_public_routes_need_no_login() -> None:
+    assert [ask("GET /", login) for login in (VIC, None, ("vic", "wrong"), ("", ""))] == [200, 401, 401, 401]
+    assert ask("GET /healthcheck", None) == 200
+
+
+@pytest.mark.parametrize(
+    ("login", "person", "status"),
+    [
+        (FROM_PROXY, "Ann@example.org", 200),
+        (FROM_PROXY, "vic@example.org", 403),
+        (FROM_PROXY, "unlisted@example.org", 403),
+        (FROM_PROXY, "", 403),
+        ((PROXY, "wrong"), "ann@example.org", 401),
+        ((PROXY, ""), "ann@example.org", 401),
+        (None, "ann@example.org", 401),
+        (VIC, "ann@example.org", 403),
+    ],
+)
+def test_the_header_names_a_person_only_with_the_proxys_password(
+    login: tuple[str, str] | None, person: str, status: int
+) -> None:
+    assert ask("POST /", login, person) == status
