@@ -6,18 +6,27 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, TypeVar, cast
 
-from clusterkit.runtime.contract.task_listing import Gap
+from clusterkit.runtime.contract.task_listing import Description, Gap, ListedTask
 from clusterkit.runtime.monitor import task_ids
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from clusterkit.runtime.contract.task_listing import Description, ListedTask, Listing
+    from clusterkit.runtime.contract.task_listing import Listing
 
 #: What only a task's first events report. A monitor that has its last event may have missed those.
 _CALL: Final = ("name", "queue", "args", "kwargs", "sent", "parent", "children")
+_Task = TypeVar("_Task", ListedTask, Description)
+
+
+class TaskPage(TypedDict):
+    """The variables of one monitor's Task page."""
+
+    task: Description
+    last_event: NotRequired[float]
+    """A Unix time. Flower of 1.0.0rc2 does not send it."""
 
 
 @dataclass(frozen=True)
@@ -67,20 +76,20 @@ def merge_listings(answers: Sequence[Answer], filters: Mapping[str, str], limit:
     }
 
 
-def merge_tasks(pages: Sequence[Mapping[str, Any]], task_id: str) -> Description:
+def merge_tasks(pages: Sequence[TaskPage], task_id: str) -> Description:
     """Return the task of the Task page that has its latest event. Raise `BadInputError` for several ids."""
     whole = task_ids.expand(task_id, {page["task"]["id"] for page in pages} - {task_id})
     ranked = sorted(
         [page for page in pages if page["task"]["id"] == whole] or pages,
         key=lambda page: (
-            page.get("last_event", 0),  # Flower of 1.0.0rc2 does not send it
+            page.get("last_event", 0),
             page["task"]["state"] != "UNKNOWN",
             len(page["task"]["attempts"]),
             sum(map(bool, page["task"].values())),
         ),
         reverse=True,
     )
-    return cast("Description", _completed([page["task"] for page in ranked]))
+    return _completed([page["task"] for page in ranked])
 
 
 def _tasks(answers: Sequence[Answer], filters: Mapping[str, str]) -> list[ListedTask]:
@@ -92,7 +101,7 @@ def _tasks(answers: Sequence[Answer], filters: Mapping[str, str]) -> list[Listed
                 versions[task["id"]].append(task)
     for rows in versions.values():
         rows.sort(key=lambda row: (_seconds(row["time"]), not row["last_seen"]), reverse=True)
-    tasks = [cast("ListedTask", _completed(rows)) for rows in versions.values()]
+    tasks = [_completed(rows) for rows in versions.values()]
     return sorted(tasks, key=lambda task: _seconds(task["time"]), reverse=True)
 
 
@@ -107,12 +116,14 @@ def _has_moved_on(task: ListedTask, answers: Sequence[Answer], filters: Mapping[
     )
 
 
-def _completed(versions: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def _completed(versions: Sequence[_Task]) -> _Task:
     """Return the first of a task's ``versions``, with what only the others know of its call."""
-    task = dict(versions[0])
+    task: dict[str, object] = dict(versions[0])
     for other in versions[1:]:
-        task |= {name: other[name] for name in _CALL if other.get(name) and not task.get(name)}
-    return task
+        task |= {
+            name: value for name, value in other.items() if name in _CALL and value and not task.get(name)
+        }
+    return cast("_Task", task)
 
 
 def _shared_gaps(answers: Sequence[Answer], start: float) -> list[Gap]:

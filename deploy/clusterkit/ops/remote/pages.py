@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import quote
 
 import httpx
@@ -55,7 +55,7 @@ def task(cluster: Cluster, task_id: str) -> Description:
         ClusterUnreachableError: no monitor can read its history.
     """
     pages, warnings = _read(cluster, f"task/{quote(task_id, safe='')}")
-    described = histories.merge_tasks([page for _, page in pages], task_id)
+    described = histories.merge_tasks([cast("histories.TaskPage", page) for _, page in pages], task_id)
     described["notes"] += warnings
     return described
 

@@ -93,7 +93,7 @@ def test_a_monitor_without_a_gap_decides_whether_a_task_is_still_in_a_view(
     assert [task["state"] for task in listing["tasks"]] == states
 
 
-def page(state: str, last_event: float, task_id: str = WHOLE, name: str = "add") -> dict[str, Any]:
+def page(state: str, last_event: float, task_id: str = WHOLE, name: str = "add") -> Any:
     return {"task": {"id": task_id, "state": state, "name": name, "attempts": []}, "last_event": last_event}
 
 
@@ -105,7 +105,7 @@ def page(state: str, last_event: float, task_id: str = WHOLE, name: str = "add")
         [page("FAILURE", 5), page("RETRY", 9, name="")],
     ],
 )
-def test_describes_a_task_as_of_its_latest_event(pages: list[dict[str, Any]]) -> None:
+def test_describes_a_task_as_of_its_latest_event(pages: list[Any]) -> None:
     for ordered in (pages, pages[::-1]):
         assert merge_tasks(ordered, WHOLE[:13]) == page("RETRY", 0)["task"]
 

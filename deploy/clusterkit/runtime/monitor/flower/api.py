@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from flower.api import BaseApiHandler
 from flower.utils import search
@@ -70,7 +69,7 @@ def flower_fields(task: Task) -> dict[str, object]:
 
 
 class _Reader(BaseApiHandler):
-    def read(self, *path: str) -> dict[str, Any]:
+    def read(self, *path: str) -> dict[str, object]:
         """Return the answer. This runs outside the event loop."""
         raise NotImplementedError
 
@@ -86,7 +85,7 @@ class _Reader(BaseApiHandler):
 
 
 class _TaskList(_Reader):
-    def read(self, *_: str) -> dict[str, Any]:
+    def read(self, *_: str) -> dict[str, object]:
         most = self.application.options.max_tasks
         limit = min(max(self.get_argument("limit", most, type=int), 0), most)
         offset = min(max(self.get_argument("offset", 0, type=int), 0), 2**62)
@@ -105,7 +104,7 @@ class _TaskList(_Reader):
         return {task_id: task | {"children": children[task_id]} for task_id, task in by_id.items()}
 
     def _filter(self) -> Filter:
-        values: dict[str, Any] = {"text": ""}
+        values = {"text": ""}
         for parameter, field in _PARAMETERS.items():
             value = self.get_query_argument(parameter, "")
             values[field] = "" if value == "All" else value
@@ -118,10 +117,15 @@ class _TaskList(_Reader):
             else:
                 values["text"] += f" {term.value}"
         start = self._time("received_start")
-        wanted = Filter(
-            **values, since=start, received_since=start, received_until=self._time("received_end")
+        return Filter(
+            text=values["text"],
+            name=values["name"],
+            node=values["node"],
+            state=values["state"].upper(),
+            since=start,
+            received_since=start,
+            received_until=self._time("received_end"),
         )
-        return replace(wanted, state=wanted.state.upper())
 
     def _time(self, parameter: str) -> float | None:
         text = self.get_query_argument(parameter, "")
@@ -132,7 +136,7 @@ class _TaskList(_Reader):
 
 
 class _TaskInfo(_Reader):
-    def read(self, *path: str) -> dict[str, Any]:
+    def read(self, *path: str) -> dict[str, object]:
         task = HISTORY.task(path[0])
         if not task:
             raise web.HTTPError(HTTPStatus.NOT_FOUND, "Unknown task '%s'", path[0])
@@ -140,7 +144,7 @@ class _TaskInfo(_Reader):
 
 
 class _TaskTypes(_Reader):
-    def read(self, *_: str) -> dict[str, Any]:
+    def read(self, *_: str) -> dict[str, object]:
         return {"task-types": HISTORY.names()}
 
 

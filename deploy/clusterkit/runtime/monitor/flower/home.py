@@ -22,8 +22,17 @@ from clusterkit.runtime.monitor.queues import health
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
 _REUSE: Final = 30
+#: A sentence -> the filters of its tasks.
+_Remarks = dict[str, dict[str, str | int]]
+
+
+class _Past(summary.Summary):
+    period: str
+    names: list[str]
+
+
 #: Period, task name and queue -> when the summary expires on the monotonic clock, and the summary.
-_summaries: Final[dict[tuple[str, str, str], tuple[float, dict[str, Any]]]] = {}
+_summaries: Final[dict[tuple[str, str, str], tuple[float, _Past]]] = {}
 _lock: Final = threading.Lock()
 
 
@@ -32,40 +41,41 @@ class HomePage(Page):
 
     name, path, is_live = "main", "/", True
 
-    async def contents(self, *_: str) -> dict[str, Any]:
+    async def contents(self, *_: str) -> dict[str, object]:
         """Return the present state and the history. Either is shown even if the other cannot be read."""
         period = self.get_query_argument("period", "")
         if period and period not in summary.PERIODS:
             raise BadInputError(f"unknown period {period!r}", next_step="choose hour, day or week")
         chosen = {key: self.get_query_argument(key, "") for key in ("name", "queue")}
-        values = await asyncio.to_thread(self._present)
-        remarks = values["remarks"]
+        counts, remarks = await asyncio.to_thread(self._present)
         nodes = await read_nodes(self)
-        values["online"] = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
+        online = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
         # The banner names a killed node only when its last report has expired.
         remarks |= {
             f"worker node {node['name']} sends no heartbeat": {"worker": node["worker"]}
             for node in nodes
             if node["state"] == "No heartbeat"
         }
+        values: dict[str, object] = {"counts": counts, "remarks": remarks, "online": online}
         try:
-            values |= await asyncio.to_thread(_past, period, **chosen)
+            past = await asyncio.to_thread(_past, period, **chosen)
         except HistoryError as error:
             values |= {"charts": None, "events": []}
             remarks[str(error)] = {}
-        remarks |= {
-            f"task {event['name']} is failing now": {
-                "name": event["name"],
-                "failed_since": int(event["time"]),
-            }
-            for event in values["events"]
-            if event.get("is_current")
-        }
+        else:
+            values |= past
+            for event in past["events"]:
+                if event["kind"] == "burst" and event["is_current"]:
+                    name = event["name"]
+                    remarks[f"task {name} is failing now"] = {
+                        "name": name,
+                        "failed_since": int(event["time"]),
+                    }
         return values | {"chosen": chosen, "queues": [*self.site.file.queues]}
 
-    def _present(self) -> dict[str, Any]:
+    def _present(self) -> tuple[dict[str, int], _Remarks]:
         counts: dict[str, int] = {}
-        remarks: dict[str, dict[str, str]] = {}  # a sentence -> the filters of its tasks
+        remarks: _Remarks = {}
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
             overview = self.site.cached(self.site.queues)
             queues = overview["queues"]
@@ -81,7 +91,7 @@ class HomePage(Page):
             remarks |= {problem.what: {"state": "RETRY"} for problem in retries}
         if self.site.recorder and (remark := self.site.recorder.period.remark):
             remarks[f"{remark}; to keep more, raise history_max_mib"] = {}
-        return {"counts": counts, "remarks": remarks}
+        return counts, remarks
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the functions that format durations."""
@@ -92,7 +102,7 @@ class HomePage(Page):
         }
 
 
-def _past(period: str, name: str, queue: str) -> dict[str, Any]:
+def _past(period: str, name: str, queue: str) -> _Past:
     period = period or ("day" if HISTORY.coverage().since < time.time() - HOUR else "hour")
     key = (period, name, queue)
     with _lock:
@@ -101,8 +111,8 @@ def _past(period: str, name: str, queue: str) -> dict[str, Any]:
                 del _summaries[old]
         if key not in _summaries:
             started = time.thread_time()
-            values = summary.read(HISTORY, period, time.time(), name, queue)
-            values |= {"period": period, "names": HISTORY.names()}
+            summarised = summary.read(HISTORY, period, time.time(), name, queue)
+            values: _Past = {**summarised, "period": period, "names": HISTORY.names()}
             _summaries[key] = (time.monotonic() + _REUSE * (time.thread_time() - started), values)
         return _summaries[key][1]
 

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.monitor.history import schema
@@ -13,7 +13,7 @@ from clusterkit.runtime.monitor.history.tasks import UNFINISHED
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 _TASKS_PER_STEP: Final = 500
 #: Bytes of the limit that are left for the write-ahead log, and for what is added between two calls.
@@ -80,7 +80,7 @@ class Pruner:
         page_size: int = self._value("PRAGMA page_size")
         return int(0.95 * limit - _HEADROOM) // page_size
 
-    def _next_rows(self, limit: int) -> list[Any]:
+    def _next_rows(self, limit: int) -> list[Sequence[schema.SqlValue]]:
         """Return the oldest successes while most tasks are successes, so that failures cannot take all room.
 
         Otherwise return the oldest tasks, finished ones first. `Coverage` relies on failures going in order.
@@ -101,7 +101,7 @@ class Pruner:
                 return rows
         return self._oldest(State)
 
-    def _oldest(self, states: Iterable[State], condition: str = "1") -> list[Any]:
+    def _oldest(self, states: Iterable[State], condition: str = "1") -> list[Sequence[schema.SqlValue]]:
         """Return a step's oldest rows that are in ``states`` and meet ``condition``, by their number."""
         numbers = f"""SELECT number FROM tasks INDEXED BY by_state WHERE {schema.among(states)}
             AND {condition} ORDER BY updated LIMIT {_TASKS_PER_STEP}"""
@@ -109,7 +109,7 @@ class Pruner:
             f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY number"
         ).fetchall()
 
-    def _delete(self, rows: list[Any]) -> None:
+    def _delete(self, rows: list[Sequence[schema.SqlValue]]) -> None:
         from_row = schema.Rows(self._database).from_row
         tasks = {row[0]: from_row(row) for row in rows}
         with self._database as database:
@@ -129,5 +129,5 @@ class Pruner:
                 )
                 database.execute(f"INSERT INTO {index} ({index}, rank) VALUES ('merge', ?)", (pages,))
 
-    def _value(self, query: str) -> Any:
+    def _value(self, query: str) -> schema.SqlValue:
         return self._database.execute(query).fetchall()[0][0]

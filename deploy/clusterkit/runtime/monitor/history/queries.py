@@ -11,7 +11,7 @@ import sqlite3
 import time
 from collections import defaultdict
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.task_listing import Gap
@@ -355,7 +355,9 @@ class History:
         (at,) = self._of_point("max(last_failure)", since, until, name, queue)
         return at or until
 
-    def _of_point(self, aggregates: str, since: int, until: int, name: str, queue: str) -> Any:
+    def _of_point(
+        self, aggregates: str, since: int, until: int, name: str, queue: str
+    ) -> Sequence[schema.SqlValue]:
         query = f"SELECT {aggregates} {_FROM_TOTALS}"
         return self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[0]
 
@@ -388,7 +390,7 @@ class History:
         with self._connect() as database:
             return _tasks(database, database.execute(query, values).fetchall())
 
-    def _rows(self, query: str, **values: object) -> list[Any]:
+    def _rows(self, query: str, **values: object) -> list[tuple[schema.SqlValue, ...]]:
         with self._connect() as database:
             return database.execute(query, values).fetchall()
 
@@ -421,7 +423,7 @@ def _gaps(database: sqlite3.Connection, since: float = 0) -> list[Gap]:
     return [Gap(*row) for row in rows]
 
 
-def _tasks(database: sqlite3.Connection, rows: list[Sequence[Any]]) -> list[Task]:
+def _tasks(database: sqlite3.Connection, rows: Iterable[Sequence[schema.SqlValue]]) -> list[Task]:
     tasks = list(map(schema.Rows(database).from_row, rows))
     complete_since = max((gap.until for gap in _gaps(database)), default=0)
     for task in tasks:
@@ -429,7 +431,7 @@ def _tasks(database: sqlite3.Connection, rows: list[Sequence[Any]]) -> list[Task
     return tasks
 
 
-def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
+def _selection(wanted: Filter) -> tuple[str, dict[str, schema.SqlValue]]:
     """Return the SQL after FROM, and its parameters."""
     values = vars(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
     values["parent_id"] = schema.pack_id(text(wanted.parent_id))

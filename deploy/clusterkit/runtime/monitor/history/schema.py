@@ -14,7 +14,7 @@ import json
 import re
 import sqlite3
 import zlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
 from clusterkit.runtime.monitor.history.tasks import Doubt, Task
@@ -94,6 +94,10 @@ _WORDS_PER_QUERY: Final = 100
 _NO_ATTEMPT: Final = (None,) * 12
 
 
+#: A value in a row that SQLite returns.
+SqlValue: TypeAlias = Any
+
+
 class VersionError(sqlite3.DatabaseError):
     """Another version of clusterkit has written the file."""
 
@@ -130,7 +134,7 @@ class Rows:
         self._labels: dict[str, int | str] = {"": ""}
         self._texts: dict[int, str] = {}
 
-    def find(self, ids: Iterable[str], numbers: Mapping[str, int]) -> list[Sequence[Any]]:
+    def find(self, ids: Iterable[str], numbers: Mapping[str, int]) -> list[Sequence[SqlValue]]:
         """Return the rows of the tasks that exist. ``numbers`` has the row numbers that are known."""
         ids = set(ids)
         query = "SELECT * FROM tasks WHERE number IN (SELECT value FROM json_each(?))"
@@ -141,7 +145,7 @@ class Rows:
             rows += self._database.execute(_FIND, (" OR ".join(others[start : start + _WORDS_PER_QUERY]),))
         return [row for row in rows if unpack_id(row[3]) in ids]
 
-    def to_row(self, number: int, task: Task) -> tuple[Any, ...]:
+    def to_row(self, number: int, task: Task) -> tuple[object, ...]:
         """Return the parameters of `SAVE`."""
         state, updated = task.state, task.updated
         attempts = [self._attempt_values(attempt, updated) for attempt in task.attempts]
@@ -169,7 +173,7 @@ class Rows:
             *(task.args, task.kwargs, task.result, task.error, task.traceback),
         )
 
-    def from_row(self, row: Sequence[Any]) -> Task:
+    def from_row(self, row: Sequence[SqlValue]) -> Task:
         """Return the task in a whole row of `tasks`."""
         updated, task_id, name, queue, due, expires, sent, resent, revoked, stored, doubt = row[2:13]
         last = row[16:28]
@@ -221,7 +225,7 @@ class Rows:
             self._labels[text] = value
         return self._labels[text]
 
-    def _attempt_values(self, attempt: Attempt, updated: float) -> tuple[Any, ...]:
+    def _attempt_values(self, attempt: Attempt, updated: float) -> tuple[object, ...]:
         details = {name: value for name in _DETAILS if (value := getattr(attempt, name))}
         return (
             CODES[attempt.state],
@@ -238,7 +242,7 @@ class Rows:
             _encode(details) if details else None,
         )
 
-    def _attempt(self, values: Sequence[Any], updated: float) -> Attempt:
+    def _attempt(self, values: Sequence[SqlValue], updated: float) -> Attempt:
         state, node, release, sent, received, started, ended, waited, runtime, cpu, memory, details = values
         return Attempt(
             state=STATES[state],

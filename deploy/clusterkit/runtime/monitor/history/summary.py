@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, Literal, TypedDict
 
 from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor.history.queries import Filter, Totals
 from clusterkit.runtime.monitor.history.schema import HOUR, MINUTE, MINUTES_KEPT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
-    from clusterkit.runtime.monitor.history.queries import History
+    from clusterkit.runtime.monitor.history.queries import History, ReleaseMark
 
 _WEEK: Final = 7 * 24 * HOUR
 #: The seconds of each period, and of one point in its charts.
 PERIODS: Final = {"hour": (HOUR, MINUTE), "day": (24 * HOUR, 15 * MINUTE), "week": (_WEEK, HOUR)}
-_OUTCOMES: Final = ("succeeded", "failed", "retried")
 #: The number of task names in each ranking.
 _RANKED: Final = 5
 #: In a burst, at least `_MIN_EXCESS` more runs of a task fail than this share of them.
@@ -28,11 +26,68 @@ _MIN_EXCESS: Final = 4
 _CALM: Final = 15 * MINUTE
 
 
-def read(history: History, period: str, now: float, name: str = "", queue: str = "") -> dict[str, Any]:
-    """Return the ``period`` up to ``now`` as JSON values, optionally for one task ``name`` or ``queue``.
+class Charts(TypedDict):
+    """A value for each point in `time`, or None where nothing is known. Durations are seconds."""
 
-    ``charts`` has a list for each outcome, each field of `Percentiles` and the `backlog`, with None where
-    nothing is known. ``events`` has the releases, gaps and bursts of failures, newest first.
+    step: int
+    time: list[int]
+    gaps: list[Gap]
+    releases: list[tuple[float, str]]
+    backlog: list[int | None]
+    succeeded: list[int | None]
+    failed: list[int | None]
+    retried: list[int | None]
+    wait_median: list[float | None]
+    wait_p95: list[float | None]
+    run_median: list[float | None]
+    run_p95: list[float | None]
+
+
+class Release(TypedDict):
+    """A `ReleaseMark`."""
+
+    kind: Literal["release", "rollback", "seen"]
+    time: float
+    release: str
+
+
+class Outage(TypedDict):
+    """A `Gap`."""
+
+    kind: Literal["gap"]
+    time: float
+    until: float
+    reason: str
+
+
+class Burst(TypedDict):
+    """The failures of one task name, from `time` to `last`. The point of the last failure ends at `until`."""
+
+    kind: Literal["burst"]
+    time: float
+    last: float
+    until: int
+    is_current: bool
+    name: str
+    failed: int
+    after: ReleaseMark | None
+    around: list[str]
+    """The releases that started just after the first failures."""
+
+
+class Summary(TypedDict):
+    """A period as JSON values. The rankings have task names, and `events` has the newest first."""
+
+    since: int
+    charts: Charts
+    totals: dict[str, int]
+    failing: dict[str, Totals]
+    busiest: dict[str, Totals]
+    events: list[Release | Outage | Burst]
+
+
+def read(history: History, period: str, now: float, name: str = "", queue: str = "") -> Summary:
+    """Return the ``period`` up to ``now``, optionally for one task ``name`` or ``queue``.
 
     Raises:
         HistoryError: the history cannot be read.
@@ -42,62 +97,73 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
     gaps = history.gaps(since)
     unknown = [Gap(0, history.coverage().since, "recording had not begun"), *gaps]
     points = history.series(since, now, step, name, queue)
+    known = [
+        None
+        if totals == Totals() and any(gap.since < start + step and start < gap.until for gap in unknown)
+        else totals
+        for start, totals in points.items()
+    ]
+    percentiles = history.percentiles(since, now, step, name, queue).values()
     releases = history.releases(since)
-    lines = [
-        (mark.time, f"rollback to {mark.name}" if mark.kind == "rollback" else mark.name)
-        for mark in releases
-        if mark.kind != "seen"
-    ]
-    charts: dict[str, Any] = {"step": step, "time": [*points], "gaps": unknown, "releases": lines}
-    percentiles = history.percentiles(since, now, step, name, queue)
-    charts["backlog"] = [*map(history.backlog(since, step, queue).get, points)]
-    for start, totals in points.items():
-        is_unknown = totals == Totals() and any(
-            gap.since < start + step and start < gap.until for gap in unknown
-        )
-        outcomes = {field: getattr(totals, field) for field in _OUTCOMES}
-        for field, value in (outcomes | percentiles[start]._asdict()).items():
-            charts.setdefault(field, []).append(None if is_unknown else value)
-    tasks = [
-        {"name": task, **totals._asdict()}
-        for task, totals in history.by_name(since, now, name, queue).items()
-    ]
-    failing = _ranked(tasks, "failed")
-    events = [
-        *({"kind": mark.kind, "time": mark.time, "release": mark.name} for mark in releases),
-        *({"kind": "gap", "time": gap.since, **gap._asdict()} for gap in gaps),
+    charts = Charts(
+        step=step,
+        time=[*points],
+        gaps=unknown,
+        releases=[
+            (mark.time, f"rollback to {mark.name}" if mark.kind == "rollback" else mark.name)
+            for mark in releases
+            if mark.kind != "seen"
+        ],
+        backlog=[*map(history.backlog(since, step, queue).get, points)],
+        succeeded=[totals and totals.succeeded for totals in known],
+        failed=[totals and totals.failed for totals in known],
+        retried=[totals and totals.retried for totals in known],
+        wait_median=[point.wait_median for point in percentiles],
+        wait_p95=[point.wait_p95 for point in percentiles],
+        run_median=[point.run_median for point in percentiles],
+        run_p95=[point.run_p95 for point in percentiles],
+    )
+    tasks = history.by_name(since, now, name, queue)
+    failing = _ranked(tasks, lambda totals: totals.failed)
+    events: list[Release | Outage | Burst] = [
+        *(Release(kind=mark.kind, time=mark.time, release=mark.name) for mark in releases),
+        *(Outage(kind="gap", time=gap.since, until=gap.until, reason=gap.reason) for gap in gaps),
     ]
     for task in failing:
-        events += _bursts_of(history, task["name"], queue, since, now)
+        events += _bursts_of(history, task, queue, since, now)
     return {
         "since": since,
         "charts": charts,
-        "totals": {field: sum(task[field] for task in tasks) for field in _OUTCOMES},
+        "totals": {
+            "succeeded": sum(totals.succeeded for totals in tasks.values()),
+            "failed": sum(totals.failed for totals in tasks.values()),
+            "retried": sum(totals.retried for totals in tasks.values()),
+        },
         "failing": failing,
-        "busiest": _ranked(tasks, "run_sum"),
-        "events": sorted(events, key=itemgetter("time"), reverse=True),
+        "busiest": _ranked(tasks, lambda totals: totals.run_sum),
+        "events": sorted(events, key=lambda event: event["time"], reverse=True),
     }
 
 
-def _ranked(tasks: list[dict[str, Any]], field: str) -> list[dict[str, Any]]:
-    named = (task for task in tasks if task["name"] and task[field])
-    return sorted(named, key=itemgetter(field), reverse=True)[:_RANKED]
+def _ranked(tasks: Mapping[str, Totals], measure: Callable[[Totals], float]) -> dict[str, Totals]:
+    named = [(name, totals) for name, totals in tasks.items() if name and measure(totals)]
+    return dict(sorted(named, key=lambda task: measure(task[1]), reverse=True)[:_RANKED])
 
 
 @dataclass
-class _Burst:
+class _Candidate:
     first_point: tuple[int, int]
     last_point: tuple[int, int]
     failed: int = 0
     excess: float = 0
 
 
-def _find_bursts(points: Mapping[tuple[int, int], Totals]) -> list[_Burst]:
+def _find_bursts(points: Mapping[tuple[int, int], Totals]) -> list[_Candidate]:
     """Return the bursts in ``points``, whose keys are a start and an end.
 
     This is a cumulative sum test (CUSUM) of the failures beyond `_TOLERATED`. A burst ends at the sum's peak.
     """
-    bursts: list[_Burst] = []
+    bursts: list[_Candidate] = []
     excess = 0.0
     failed = 0
     for (start, end), totals in points.items():
@@ -105,15 +171,15 @@ def _find_bursts(points: Mapping[tuple[int, int], Totals]) -> list[_Burst]:
             excess = failed = 0
             if not totals.failed:
                 continue
-            bursts.append(_Burst((start, end), (start, end)))
+            bursts.append(_Candidate((start, end), (start, end)))
         failed += totals.failed
         excess += totals.failed - _TOLERATED * (totals.failed + totals.succeeded)
         if excess > bursts[-1].excess:
-            bursts[-1] = _Burst(bursts[-1].first_point, (start, end), failed, excess)
+            bursts[-1] = _Candidate(bursts[-1].first_point, (start, end), failed, excess)
     return [burst for burst in bursts if burst.excess >= _MIN_EXCESS]
 
 
-def _bursts_of(history: History, name: str, queue: str, since: int, now: float) -> Iterator[dict[str, Any]]:
+def _bursts_of(history: History, name: str, queue: str, since: int, now: float) -> Iterator[Burst]:
     """Yield a task's bursts that end after ``since``. Every period reads the week, so that they agree."""
     minutes_since = int(now - MINUTES_KEPT) // HOUR * HOUR + HOUR
     points = {

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.attempts import Attempt
 
+#: An event before `events.parse`.
 Event = dict[str, Any]
 #: SQLite starts its write-ahead log again at 4 MB, unless a query still needs it.
 _LOG_BYTES: Final = 6 * 2**20

@@ -7,7 +7,6 @@ import uuid
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -30,7 +29,7 @@ def released(name: str, age: int) -> list[Event]:
     return [{"type": "worker-online", "hostname": f"{name}@one", "release": name, "timestamp": NOW - age}]
 
 
-def bursts(history: History, period: str) -> list[dict[str, Any]]:
+def bursts(history: History, period: str) -> list[summary.Burst]:
     return [event for event in summary.read(history, period, NOW)["events"] if event["kind"] == "burst"]
 
 
@@ -72,7 +71,7 @@ def test_charts_tell_an_idle_minute_from_an_unrecorded_one(tmp_path: Path) -> No
     found = summary.read(history, "hour", NOW)
     assert found["charts"]["succeeded"][-5:] == [None, 1, 0, None, 1]
     assert [run and round(run) for run in found["charts"]["run_p95"][-5:]] == [None, 2, None, None, 2]
-    assert [event["reason"] for event in found["events"]] == ["the disk was full"]
+    assert [event.get("reason") for event in found["events"]] == ["the disk was full"]
 
 
 def test_ranks_by_total_time_and_charts_the_median_apart_from_the_tail(tmp_path: Path) -> None:
@@ -83,9 +82,9 @@ def test_ranks_by_total_time_and_charts_the_median_apart_from_the_tail(tmp_path:
         events += run(str(number), NOW - 30, name)[:2]
         events.append(event("succeeded", str(number), NOW - 1, runtime=seconds, cpu=0.5, memory=1_000))
     overview = summary.read(record(tmp_path / "file", events), "hour", NOW)
-    ranking = [(task["name"], task["cpu_sum"], task["memory_sum"]) for task in overview["busiest"]]
+    ranking = [(name, task.cpu_sum, task.memory_sum) for name, task in overview["busiest"].items()]
     assert ranking == [("often", 96, 192_000), ("tail", 10, 20_000), ("once", 0.5, 1_000)]
-    last = [overview["charts"][field][-1] for field in ("run_median", "run_p95")]
+    last = [overview["charts"]["run_median"][-1], overview["charts"]["run_p95"][-1]]
     assert last == pytest.approx([3.7, 9], rel=0.1)
 
 
@@ -109,7 +108,7 @@ def test_filters_apply_to_charts_and_rankings(
         tmp_path / "file", ended([90], name="a", error="x") + ended([90, 30], name="b", error="x")
     )
     found = summary.read(history, "hour", NOW, **chosen)
-    assert [task["failed"] for task in found["failing"]] == failed
+    assert [task.failed for task in found["failing"].values()] == failed
     assert sum(filter(None, found["charts"]["failed"])) == found["totals"]["failed"] == sum(failed)
 
 
@@ -126,7 +125,7 @@ def test_a_first_heartbeat_is_no_start_and_a_rollback_no_release(tmp_path: Path)
     history = record(tmp_path / "file", [heartbeat, *failures, *released("new", 30), rollback])
     found = summary.read(history, "hour", NOW)
     assert [event["kind"] for event in found["events"]] == ["rollback", "release", "seen", "burst"]
-    assert found["events"][-1]["around"] == []
+    assert found["events"][-1].get("around") == []
     assert found["charts"]["releases"] == [(NOW - 30, "new"), (NOW - 10, "rollback to old")]
 
 

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import ast
-import inspect
+import re
 import time
-from types import ModuleType
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from clusterkit.runtime.contract import task_listing
 from clusterkit.runtime.contract.attempts import Attempt, State
-from clusterkit.runtime.monitor import task_info, workflow_steps
-from clusterkit.runtime.monitor.history import events, results, review, tasks
+from clusterkit.runtime.monitor.history import events, results
 from clusterkit.runtime.monitor.history.results import Result
 from clusterkit.runtime.monitor.history.tasks import VIEWS, Doubt, Task
+from tests.support.harness import ROOT
 from tests.support.inputs.task_events import event
 
 NOW = time.time()
@@ -143,9 +142,53 @@ def test_a_result_that_cannot_be_decoded_is_no_success(value: bytes) -> None:
     assert not result.status
 
 
-@pytest.mark.parametrize("module", [events, tasks, results, review, workflow_steps, task_info, task_listing])
-def test_nothing_untyped_lies_between_an_event_and_a_page(module: ModuleType) -> None:
-    nodes = list(ast.walk(ast.parse(inspect.getsource(module))))
-    names = {node.id for node in nodes if isinstance(node, ast.Name)}
-    names |= {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    assert not names & {"Any", "Json", "Event"}
+TYPED = (
+    "runtime/monitor/history/*.py",
+    "runtime/monitor/flower/api.py",
+    "runtime/monitor/flower/home.py",
+    "runtime/monitor/task_info.py",
+    "runtime/monitor/workflow_steps.py",
+    "runtime/contract/task_listing.py",
+    "ops/remote/histories.py",
+)
+#: A name for untyped values -> the modules and definitions that may use it.
+UNTYPED = {
+    "Any": {
+        *("inbox", "recorder._connect", "writer.Event"),  # the broker's messages, before parsing
+        "schema.SqlValue",
+        "home.get_template_namespace",
+    },
+    "Event": {"writer.Event", "writer.record", "recorder.store", "recorder._decode"},
+    "SqlValue": {
+        "schema",
+        "pruning",
+        "queries._of_point",
+        "queries._rows",
+        "queries._tasks",
+        "queries._selection",
+    },
+    "Json": set(),
+}
+
+
+def untyped_uses(path: Path) -> list[str]:
+    """Return each use of a name in `UNTYPED` that is not listed there."""
+    uses = []
+    for top in ast.parse(path.read_text(encoding="utf-8")).body:
+        for definition in top.body if isinstance(top, ast.ClassDef) else [top]:
+            place = f"{path.stem}.{getattr(definition, 'name', re.split('[ :]', ast.unparse(definition))[0])}"
+            code = (
+                ast.unparse(node)
+                for node in ast.walk(definition)
+                if isinstance(node, ast.Name | ast.Attribute)
+            )
+            names = {name.rpartition(".")[2] for name in code if name != "threading.Event"} & UNTYPED.keys()
+            uses += [f"{name} in {place}" for name in names if not UNTYPED[name] & {path.stem, place}]
+    return uses
+
+
+@pytest.mark.parametrize("pattern", TYPED)
+def test_nothing_untyped_lies_between_an_event_and_a_page(pattern: str) -> None:
+    paths = list((ROOT / "deploy/clusterkit").glob(pattern))
+    assert paths
+    assert [use for path in paths for use in untyped_uses(path)] == []
