@@ -47,6 +47,7 @@ WORK: Final = {
     "countdown": Work("countdown", 2_000, "2,000 tasks with `countdown=7`, until all are sent"),
     "retry": Work("retries", 400, "400 tasks that retry once after 1 s"),
     "failure": Work("failures", 500, "500 tasks that raise"),
+    "logging": Work("logs", 2_000, "2,000 tasks that log ten lines"),
     "django": Work("django", 500, "500 Django tasks with one query"),
 }
 USUAL: Final = [name for name, work in WORK.items() if not work.is_optional]

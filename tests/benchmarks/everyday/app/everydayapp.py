@@ -11,6 +11,7 @@ import os
 from typing import Any
 
 from celery import Celery
+from celery.utils.log import get_task_logger
 
 if port := os.environ.get("EVERYDAY_DATABASE_PORT"):
     os.environ["DJANGO_SETTINGS_MODULE"] = __name__
@@ -30,6 +31,7 @@ if port := os.environ.get("EVERYDAY_DATABASE_PORT"):
 RECORD = 8
 app = Celery("everyday", broker=os.environ.get("EVERYDAY_VALKEY"), backend=os.environ.get("EVERYDAY_VALKEY"))
 app.conf.task_default_queue = "default"
+logger = get_task_logger(__name__)
 
 
 @functools.cache
@@ -80,6 +82,14 @@ def retry_once(self: Any, number: int) -> int:
 def fail(number: int) -> None:
     _record(number)
     raise ValueError(number)
+
+
+@app.task(name="log")
+def log(number: int) -> int:
+    for line in range(10):
+        logger.info("step %d of order %d is done", line, number)
+    _record(number)
+    return number + 1
 
 
 @app.task(name="query", queue="django")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from celery import chain, chord, group, states
-from everydayapp import RECORD, app, fail, increment, query, retry_once, total
+from everydayapp import RECORD, app, fail, increment, log, query, retry_once, total
 
 #: Seconds to wait for tasks or a result.
 TIMEOUT: Final = 240
@@ -149,6 +149,11 @@ def retries(run: Run) -> None:
 def failures(run: Run) -> None:
     run.runs += range(run.count)
     run.results |= {fail.delay(number).id: ValueError(number) for number in range(run.count)}
+
+
+def logs(run: Run) -> None:
+    for number in range(run.count):
+        run.send(log, number)
 
 
 def django(run: Run) -> None:
