@@ -59,13 +59,14 @@ class Release:
     """A built version of the app: its id, and an archive of wheels per Python version and architecture.
 
     ``remarks`` are warnings from the build. They are empty if the release came from the cache, whereas
-    ``notes`` always has them.
+    ``notes`` always has them. ``commit`` is `repository.described` at the time of the build, if known.
     """
 
     id: str
     archives: dict[Target, Path]
     remarks: tuple[str, ...] = field(default=(), compare=False)
     notes: tuple[str, ...] = field(default=(), compare=False)
+    commit: str = field(default="", compare=False)
 
 
 def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda _: None) -> Release:
@@ -140,9 +141,10 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         # For a git source, the commit already identifies the sibling projects.
         recorded = siblings if cluster.app.kind == "path" else {}
         notes = tuple(dict.fromkeys(remarks))
-        _save(known, {"release": built.id, "beside": recorded, "notes": notes}, work)
+        commit = repository.described(app.folder)
+        _save(known, {"release": built.id, "beside": recorded, "notes": notes, "commit": commit}, work)
     prune(builds, [entry.id for entry in Record.load(cluster).entries], built.id)
-    return replace(built, remarks=notes, notes=notes)
+    return replace(built, remarks=notes, notes=notes, commit=commit)
 
 
 def _save(path: Path, entry: dict[str, object], work: Path) -> None:
@@ -227,7 +229,9 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
         return None
     recorded = json.loads(known.read_text())
     built = replace(
-        _release(known.parent, recorded["release"], targets), notes=tuple(recorded.get("notes", ()))
+        _release(known.parent, recorded["release"], targets),
+        notes=tuple(recorded.get("notes", ())),
+        commit=recorded.get("commit", ""),
     )
     siblings = {Path(folder): digest for folder, digest in recorded.get("beside", {}).items()}
     same = all(folder.is_dir() and tree_digest(folder) == digest for folder, digest in siblings.items())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
@@ -34,6 +35,17 @@ def commit(url: str) -> str:
     ref = location.ref or "HEAD"
     listed = run(["git", "ls-remote", location.url, ref], f"querying {location.url} for {ref}").split()
     return listed[0] if listed else ref  # ls-remote does not list commit ids
+
+
+def described(folder: Path | None) -> str:
+    """Return the commit that ``folder`` has checked out and its subject, or "" unless Git tracks it."""
+    git = ["git", "--no-optional-locks", "-c", "log.showSignature=false", "-C", str(folder)]
+    with contextlib.suppress(ReleaseError, UnicodeError):
+        if folder and run([*git, "ls-files"], "listing the app's files"):
+            head = run([*git, "log", "-1", "--format=%h %<(100,trunc)%s"], "reading the app's commit").strip()
+            is_changed = run([*git, "status", "--porcelain", "."], "looking for uncommitted changes")
+            return f"{head} (with uncommitted changes)" if is_changed else head
+    return ""
 
 
 def fetch(url: str, target: Path) -> Path:

@@ -106,6 +106,7 @@ _ROLES: Final = (
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange +lrange)"
         f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
+        f" (~{store_keys.COMMITS} +hget)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
         _FIND_MASTER,
     ),

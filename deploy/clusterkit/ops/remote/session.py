@@ -20,7 +20,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX, COMMITS
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
@@ -105,6 +105,13 @@ def store(cluster: Cluster) -> Iterator[Redis]:
             f"the result store does not answer: {error}",
             next_step=f"check {cluster.command('cluster status')}",
         ) from error
+
+
+def note_commit(cluster: Cluster, release_id: str, commit: str) -> None:
+    """Store a release's ``commit`` for the pages, if it is known. A full store must not block a release."""
+    if commit:
+        with contextlib.suppress(ClusterkitError), store(cluster) as client:
+            client.hset(COMMITS, release_id, commit)
 
 
 def describe_task(cluster: Cluster, task_id: str) -> Description:

@@ -24,6 +24,8 @@ AUDIT_KEPT: Final = 1_000
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 #: The `contract.VERSION` of the last deployment.
 VERSION: Final = "clusterkit:version"
+#: The hash of each release's Git commit and subject, by release id.
+COMMITS: Final = "clusterkit:commits"
 #: In an existing result store: the cluster that owns the database, as JSON.
 OWNER: Final = "clusterkit:owner"
 #: Written before a WAIT, so that a replica has something to confirm.

@@ -573,6 +573,7 @@ class Rollout:
         membership.pause_skipped(cluster, self.progress)
         if entry:
             record.start(entry)
+        session.note_commit(cluster, release_id, self.ready.built.commit)
         known = releases.tasks_of_clients(cluster)
         self._withdraw_tasks(known)
         plays = {role: self.plays.get(role, []) for role in (*APP_ROLES, "footprint")}
