@@ -18,7 +18,7 @@ from clusterkit.runtime.compat.amqp import dead_peers
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.registry import Role
 from clusterkit.runtime.compat.worker import async_tasks
-from clusterkit.runtime.contract import notices
+from clusterkit.runtime.contract import masking, notices
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.queues import queues
 from clusterkit.runtime.core.builtin import calls, drill, errbacks, probe, stock
@@ -239,6 +239,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,
     )
     backend.attach(app, cluster)
+    masking.extend(cluster.masked_keys)
     if versions.DEGRADED and cluster.may_wait_for_broker:
         apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":

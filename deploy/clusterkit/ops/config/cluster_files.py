@@ -52,6 +52,7 @@ def cluster_file(
         priority_order=cluster.priority_order,
         force_acks_late=cluster.force_acks_late,
         log_format=cluster.log_format,
+        masked_keys=cluster.masked_keys,
         traces=cluster.traces,
         stock=cluster.stock,
         drills=cluster.drills,

@@ -31,6 +31,7 @@ _COPIED: Final = (
     *("compat/app/loader", "compat/app/bindings", "compat/app/targets"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("compat/app/refusals", "contract/app_queues", "contract/notices"),
+    *("contract/masking", "contract/hidden_arguments"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),
 )
@@ -167,7 +168,8 @@ def _broker(file: ClusterFile) -> dict[str, Any]:
         "broker_read_url": None,
         "broker_write_url": None,
         "broker_use_ssl": tls if file.broker_tls else False,
-        "broker_transport_options": {"confirm_publish": True, notices.OPTION: notices.EXCHANGE},
+        "broker_transport_options": {"confirm_publish": True, notices.OPTION: notices.EXCHANGE}
+        | ({notices.MASKED_KEYS: list(file.masked_keys)} if file.masked_keys else {}),
         "task_queues": [_Code(f"_queue({name!r})") for name in file.queues],
         "task_create_missing_queues": False,
         "task_always_eager": False,

@@ -63,6 +63,7 @@ class ClusterFile:
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
         log_format: ``text`` or ``json``.
+        masked_keys: The sensitive names besides `masking.KEYS`.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
         drills: Whether the app registers the task that fault-injection tests send.
@@ -114,6 +115,7 @@ class ClusterFile:
     store_ca_file: str | None = None
     max_message_size: int = MAX_MESSAGE_SIZE
     store_replicas: int = 0
+    masked_keys: tuple[str, ...] = ()
     format: int = FORMAT
 
     @classmethod

@@ -1,13 +1,15 @@
 """The events that tell the task history what no worker node reports, above all that a task was sent.
 
 `compat.monitoring.announcer` publishes them. Exports for stock Celery have a copy of this module, so it
-imports nothing from clusterkit.
+imports only `masking` from clusterkit.
 """
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime.contract import masking
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,20 +20,23 @@ EXCHANGE: Final = "clusterkit.sent"
 TRUSTED_EXCHANGE: Final = "celeryev"
 #: The transport option that names one of these exchanges. A connection without it announces nothing.
 OPTION: Final = "clusterkit_notices"
+#: The transport option with the `masked_keys` of an export for stock Celery.
+MASKED_KEYS: Final = "clusterkit_masked_keys"
 _DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")
 
 
-def described(headers: Mapping[str, Any], routing_key: str | None) -> dict[str, Any]:
+def described(headers: Mapping[str, Any], routing_key: str | None, body: Any = None) -> dict[str, Any]:
     """Return the fields of `task-sent` and `task-received` for a message of protocol 2.
 
-    The arguments come from the headers, never from the body, so those that the caller hid stay hidden.
+    ``body`` is decoded, if it is available. Secrets are masked, and what the caller hid stays hidden.
     `published` identifies the message among those with the same task id.
     """
     get = headers.get
+    args, kwargs = masking.arguments(headers, body)
     return {
         "name": get("shadow") or get("task"),
-        "args": get("argsrepr", ""),
-        "kwargs": get("kwargsrepr", ""),
+        "args": args,
+        "kwargs": kwargs,
         "root_id": get("root_id"),
         "parent_id": get("parent_id"),
         "retries": get("retries", 0),

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 EXACT: Final = "clusterkit-exact"
 #: The field with the preview of a value that is not a dict, such as a chord's part.
 PREVIEW: Final = "clusterkit-preview"
+#: The field with the texts that pages show in place of other fields, if the task has secrets (`masking`).
+MASKED: Final = "clusterkit-masked"
 #: The method for every `result_compression`. Flower and the command lack the packages of some others.
 COMPRESSION: Final = "gzip"
 #: Starts a compressed value. The method's content type and a zero byte follow.
@@ -49,3 +51,10 @@ def decode(stored: bytes | str, serializer: str = "", loads: Callable[[Any], Any
         return data.get(PREVIEW, data)
     exact = serialization.loads(base64.b64decode(text), content_type, encoding, accept=[content_type])
     return exact if PREVIEW in data else data | exact
+
+
+def error_text(error: dict[str, Any]) -> str:
+    """Return an exception in Celery's stored form like its ``repr``."""
+    message = error.get("exc_message")
+    arguments = message if isinstance(message, (list, tuple)) else [message]
+    return f"{error['exc_type']}({', '.join(map(repr, arguments))})"

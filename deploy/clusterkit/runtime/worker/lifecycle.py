@@ -128,7 +128,8 @@ class Lifecycle(BaseConsumer):
         attempt = ending.received(
             message.headers, message.payload, self.hostname, redelivered=bool(route.get("redelivered"))
         )
-        return notices.described(message.headers, route.get("routing_key")) | attempt.to_event()
+        described = notices.described(message.headers, route.get("routing_key"), message.payload)
+        return described | attempt.to_event() | {"uuid": message.headers.get("id")}
 
     def _defers(self, message: Message) -> bool:
         """Defer ``message`` and return True if only another release can run it."""

@@ -32,7 +32,7 @@ from redis.exceptions import DataError, RedisError
 
 from clusterkit.runtime.compat import internals, registry
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import attempts, counters, notices, parameters, x_death
+from clusterkit.runtime.contract import attempts, counters, masking, notices, parameters, x_death
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
@@ -325,17 +325,19 @@ class Notifier:
     ) -> None:
         """Report the attempt of a delivery that no worker has ended."""
         request = notification.request
+        body = request.args, request.kwargs
+        text = masking.masked(repr(error), masking.secrets(request, body))
         attempt = attempts.Attempt(
             attempts.State(notification.state),
             node=rejection.node if rejection else "",
             retries=request.retries,
             sent=request.get(SENT),
-            error=repr(error),
+            error=text,
             dead=True,
             links=attempts.links_of(vars(request), vars(request)),
         )
         fields = (
-            notices.described(vars(request), notification.queue)
+            notices.described(vars(request), notification.queue, body)
             | attempt.to_event()
             | {"hostname": self._node}
         )
@@ -344,7 +346,7 @@ class Notifier:
             fields |= {"terminated": False, "signum": None, "expired": True}
         else:
             kind = "task-failed"
-            fields |= {"exception": repr(error), "traceback": ""}
+            fields |= {"exception": text, "traceback": ""}
         announcer.send(self._app.pool.connection, kind, request.id, fields)
         periodic_runs.note(vars(request), attempt.state)
         periodic_runs.flush(self._app.backend.client)

@@ -24,6 +24,7 @@ from clusterkit.runtime.compat.internals import is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import soft_limit, tracer
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config import task_keys
@@ -57,6 +58,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
     """
     around_tracer = (
         _end_subprocesses if in_pool_process else _notify_watchdog,
+        _note_secrets,
         _contain_errors,
         _skip_revoked,
         _skip_duplicates,
@@ -70,6 +72,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         task_keys.checking_maps,
         # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
     )
+    masking.declare(app.tasks)
     for task in app.tasks.values():
         if task.__trace__ is not None:
             tracer.replace(
@@ -118,6 +121,16 @@ def _notify_watchdog(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         watchdog.task_starts(task.name)
+        return run(uuid, args, kwargs, request)
+
+    return trace
+
+
+def _note_secrets(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Find the secrets in the arguments before the task can change them."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        masking.running.set(masking.secrets(request or {}, (args, kwargs)))
         return run(uuid, args, kwargs, request)
 
     return trace

@@ -385,7 +385,7 @@ MISTAKES = {
             " beat_scheduler, schedule_from_tasks, result_expires, result_memory, unknown_task_timeout,"
             " defer_calls_by_name,"
             " priority_order, force_acks_late, logins, single_sign_on, flower_certificate,"
-            " history_days, history_max_mib, history_arguments,"
+            " history_days, history_max_mib, history_arguments, masked_keys,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " log_level, log_format,"
             " traces, client_networks, worker_networks, client_certificates, operator_networks,"

@@ -267,7 +267,13 @@ class Settings(Model):
     is an eighth of the monitor's disk, from 2 to 16 GiB."""
 
     history_arguments: bool = True
-    """Whether the task history records arguments and results. It always records errors."""
+    """Whether the task history records arguments, results and log lines. It always records errors."""
+
+    masked_keys: tuple[Annotated[str, Field(pattern=r"^[A-Za-z][\w-]+$")], ...] = Field(
+        default=(), strict=False
+    )
+    """More names of keys and parameters whose values are [masked](../history.md#secrets) in events and on
+    pages, besides `password`, `token`, `api_key` and the like."""
 
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""

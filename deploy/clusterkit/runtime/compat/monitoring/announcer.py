@@ -4,7 +4,7 @@ Celery's `task_send_sent_event` publishes each event on the task's channel, so t
 confirm and shares the event's errors. Here the caller only appends to a list. A thread publishes the list in
 batches, unconfirmed and on its own connection.
 
-Exports for stock Celery have a copy of this module, so it imports only `contract.notices` from clusterkit.
+Exports for stock Celery have a copy of this module, so it imports only modules that they have too.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.nodenames import anon_nodename
 from celery.utils.time import utcoffset
 
-from clusterkit.runtime.contract import notices
+from clusterkit.runtime.contract import masking, notices
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -51,12 +51,17 @@ _announcers: dict[tuple[Any, ...], _Announcer] = {}
 
 
 def task_sent(
-    connection: Any, headers: Mapping[str, Any], routing_key: str | None, tasks: Mapping[str, Any]
+    connection: Any,
+    headers: Mapping[str, Any],
+    routing_key: str | None,
+    tasks: Mapping[str, Any],
+    body: Any = None,
 ) -> None:
     """Announce a message that the broker has confirmed, unless its task in ``tasks`` sends no events."""
     name = str(headers.get("task"))
     if "id" in headers and getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
-        send(connection, "task-sent", headers["id"], notices.described(headers, routing_key))
+        masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
+        send(connection, "task-sent", headers["id"], notices.described(headers, routing_key, body))
 
 
 def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callable[..., Any]:
@@ -67,7 +72,7 @@ def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callabl
         if not hasattr(producer, "captured"):  # otherwise a pipeline publishes and announces the message
             queue = options.get("queue") or options.get("routing_key")
             connection = getattr(producer, "connection", None)
-            task_sent(connection, message.headers, getattr(queue, "name", queue), tasks)
+            task_sent(connection, message.headers, getattr(queue, "name", queue), tasks, message.body)
         return result
 
     return send_task_message

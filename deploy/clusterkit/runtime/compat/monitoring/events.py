@@ -26,7 +26,7 @@ from celery.utils.log import get_logger
 from celery.utils.time import utcoffset
 from kombu.utils import json
 
-from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract import attempts, masking, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
 
@@ -72,7 +72,11 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
 
     def _completed(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Return an event's ``fields`` with those that the task history needs."""
-        if kind == "task-received" and self.arriving:
+        if kind == "task-received" and self.arriving and attempts.FIELD not in fields:
+            # Celery's texts are unmasked. They are needed for protocol 1, and if a custom strategy is late.
+            own = self.arriving if self.arriving.get("uuid") == fields.get("uuid") else {}
+            for name in fields.keys() & {"args", "kwargs"}:
+                fields[name] = own.get(name) or masking.masked(str(fields[name] or ""))
             return self.arriving | fields
         if kind.startswith("worker-"):
             release = os.environ.get("CLUSTERKIT_RELEASE", UNNAMED_RELEASE)

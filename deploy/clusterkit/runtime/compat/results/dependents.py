@@ -14,6 +14,7 @@ from celery.app.task import Context
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import EVENTS, Attempt, links_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.util.watchdog import watchdog
@@ -67,7 +68,7 @@ def _report(app: Any, request: Context, error: BaseException | None, state: str)
     """Tell the task history of a step that no worker will receive."""
     if getattr(app.tasks.get(request.task), "send_events", True):
         kind = "task-revoked" if state == states.REVOKED else "task-failed"
-        text = without_arguments(safe_repr(error))[:_LONGEST_ERROR]
+        text = masking.masked(without_arguments(safe_repr(error)), masking.running.get())[:_LONGEST_ERROR]
         attempt = Attempt(EVENTS[kind], error=text, links=links_of(vars(request), vars(request)))
         fields = {"name": request.task, "exception": text, "unsent": True, **attempt.to_event()}
         announcer.send(app.pool.connection, kind, request.id, fields)

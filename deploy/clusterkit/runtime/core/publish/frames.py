@@ -70,7 +70,7 @@ class Captured:
             confirms.encode_properties(self.content),
             str_to_bytes(self.content.body),
             self.priority,
-            notice=(self.content.headers, self.routing_key),
+            notice=(self.content.headers, self.routing_key, self.args_body),
         )
 
     @property
@@ -307,7 +307,7 @@ class _Template:
         headers = {**self._headers, "id": task_id, "argsrepr": args_text, "kwargsrepr": kwargs_text}
         if headers["root_id"] == self._headers["id"]:
             headers["root_id"] = task_id
-        notice = (headers, self._routing_key)
+        notice = (headers, self._routing_key, (args, kwargs, self._embed))
         return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority, notice=notice)
 
     def _text(self, value: Any, longest: int) -> str:

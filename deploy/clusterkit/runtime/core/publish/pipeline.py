@@ -83,8 +83,8 @@ class Message:
     priority: int = 0
     #: The monotonic time from which a nack is final; 0 until the first nack.
     give_up_at: float = 0.0
-    #: The headers and the routing key, with which the task is announced once it is confirmed.
-    notice: tuple[dict[str, Any], str] | None = None
+    #: The headers, the routing key and the arguments, with which the task is announced once it is confirmed.
+    notice: tuple[dict[str, Any], str, Any] | None = None
 
 
 class Outcomes(Protocol):
@@ -351,9 +351,9 @@ class Pipeline:
                 if reason is None:
                     self._outcomes.confirmed(message)
                     if message.notice:
-                        announcer.task_sent(
-                            self._connection, *message.notice, apps.registered_tasks(self._app)
-                        )
+                        headers, routing_key, body = message.notice
+                        tasks = apps.registered_tasks(self._app)
+                        announcer.task_sent(self._connection, headers, routing_key, tasks, body)
                 else:
                     self._outcomes.refused(message, reason)
             except BaseException as error:  # noqa: BLE001 - raised below

@@ -25,11 +25,11 @@ from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import priority_order, publish_ids, size_limits
+from clusterkit.runtime.contract import hidden_arguments, priority_order, publish_ids, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import causes, server_waits
-from clusterkit.runtime.core.config import hidden_arguments, task_keys
+from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import argsrepr, connecting, priorities, refusals, sender, tracing
 from clusterkit.runtime.core.publish.routes import Router
 from clusterkit.runtime.errors import PublishTimeoutError

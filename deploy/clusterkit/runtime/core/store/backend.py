@@ -28,11 +28,11 @@ from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
-from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.contract import hidden_arguments, masking, publish_ids, size_limits, stored_results
+from clusterkit.runtime.contract.attempts import LONGEST_VALUE
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.config import hidden_arguments
 from clusterkit.runtime.core.store import overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
     failing_if_full,
@@ -154,7 +154,7 @@ def _mark_finished_groups(group: Any) -> None:
         group.on_ready()
 
 
-def _summary(request: Any) -> dict[str, Any]:
+def _summary(request: Any, secrets: tuple[str, ...]) -> dict[str, Any]:
     """Return the fields of `result_extended`, without stamps and with the arguments as short texts."""
     fields = {
         "name": request.get("task"),
@@ -163,12 +163,25 @@ def _summary(request: Any) -> dict[str, Any]:
         "queue": (request.get("delivery_info") or {}).get("routing_key"),
     }
     longest = size_limits.LONGEST_SUMMARY
-    for field in ("args", "kwargs"):
-        text = request.get(f"{field}repr")
-        if not isinstance(text, str):  # from another client library, or a chain's step that was never sent
-            text = saferepr(request.get(field), longest)
+    for field, header in zip(("args", "kwargs"), masking.arguments(request, None), strict=True):
+        # Another client library sends no header, and a chain's step that was never sent has none.
+        has_header = isinstance(request.get(f"{field}repr"), str)
+        text = masking.masked(header if has_header else saferepr(request.get(field), longest), secrets)
         fields[field] = text if len(text) <= longest else f"{text[: longest - 3]}..."
     return fields
+
+
+def _masked(request: Any, result: Any, traceback: Any, secrets: tuple[str, ...]) -> dict[str, str]:
+    """Return the value of `stored_results.MASKED`. A reader of the result cannot find the ``secrets``."""
+    args, kwargs = masking.arguments(request, (request.get("args"), request.get("kwargs")))
+    if not isinstance(request.get("argsrepr"), str):
+        args, kwargs = (_summary(request, secrets)[field] for field in ("args", "kwargs"))
+    if isinstance(result, dict) and "exc_type" in result:
+        value = stored_results.error_text(result)
+    else:
+        value = "" if result is None else saferepr(result, size_limits.LONGEST_TEXT)
+    value, traceback = (masking.masked(text, secrets) for text in (value, str(traceback or "")))
+    return {"args": args, "kwargs": kwargs, "result": value[:LONGEST_VALUE], "traceback": traceback}
 
 
 @former_names.keep
@@ -303,8 +316,11 @@ class Backend(EncodingBackend):
         is_early = state == states.SUCCESS and not _is_done.get()
         if is_early and SENT in meta and (request.get("chain") or request.get("callbacks")):
             meta.setdefault(FIRST_SENT, meta.pop(SENT))  # so that it does not pass `publish_ids.succeeded`
+        secrets = masking.secrets(request, (request.get("args"), request.get("kwargs")))
+        if secrets := secrets + masking.running.get():
+            meta[stored_results.MASKED] = _masked(request, result, traceback, secrets)
         if "args" not in meta:
-            return meta | _summary(request)
+            return meta | _summary(request, secrets)
         for field in ("args", "kwargs"):
             if meta[field] and (text := hidden_arguments.text(self.app, request, field)) is not None:
                 meta[field] = text

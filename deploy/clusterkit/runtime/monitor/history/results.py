@@ -12,7 +12,7 @@ from uuid import UUID
 from celery import states
 from celery.contrib.abortable import ABORTED
 
-from clusterkit.runtime.contract import stored_results
+from clusterkit.runtime.contract import masking, stored_results
 from clusterkit.runtime.contract.attempts import FINAL, LONGEST_VALUE, State, number, text
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
@@ -114,6 +114,8 @@ def _parsed(fields: Mapping[str, object]) -> Result:
     value = fields.get("result")
     is_error = status in states.EXCEPTION_STATES
     progress = _progress(value) if status == "PROGRESS" else None
+    if isinstance(masked := fields.get(stored_results.MASKED), dict):
+        fields, value = {**fields, **masked}, masked.get("result")
     return Result(
         status,
         sent=number(fields.get(SENT)),
@@ -126,7 +128,7 @@ def _parsed(fields: Mapping[str, object]) -> Result:
         retries=int(number(fields.get("retries")) or 0),
         value="" if is_error or progress else _shown(value),
         error=text(_error(value), LONGEST_VALUE) if is_error else "",
-        traceback=text(fields.get("traceback"), sys.maxsize),
+        traceback=masking.masked(text(fields.get("traceback"), sys.maxsize)),
         progress=progress,
         parent_id=text(fields.get("parent_id")),
         group_id=text(fields.get("group_id")),
@@ -156,8 +158,7 @@ def _progress(value: object) -> Progress | None:
 def _error(value: object) -> str:
     if not isinstance(value, dict) or "exc_type" not in value:
         return _shown(value)
-    message = value.get("exc_message")
-    return f"{value['exc_type']}({', '.join(map(repr, message if isinstance(message, list) else [message]))})"
+    return masking.masked(stored_results.error_text(value))
 
 
 def _unwrapped(fields: dict[str, object]) -> object:
@@ -176,4 +177,5 @@ def _shown(value: object) -> str:
         return ""
     value = json.loads(json.dumps(value), object_hook=_unwrapped)
     written = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    written = masking.masked(written[: 2 * LONGEST_VALUE])
     return f"{written[:LONGEST_VALUE]}…" if len(written) > LONGEST_VALUE else written

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from clusterkit.runtime.contract import x_death
+from clusterkit.runtime.contract import masking, x_death
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import RELEASE, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
@@ -106,6 +106,8 @@ class DeadLetter:
     """The record of the worker that rejected the message, if the result store still has it."""
     failure: Failure | None = None
     """The worker's record of a failed task; None for a dead letter."""
+    secrets: tuple[str, ...] = field(default=(), repr=False)
+    """The values that `error` and `traceback` mask."""
 
     @classmethod
     def of(cls, message: Message) -> Self:
@@ -135,6 +137,7 @@ class DeadLetter:
             arguments=_shown_arguments(headers, payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
             failure=failure,
+            secrets=masking.secrets(headers, payload),
         )
 
     @property
@@ -152,16 +155,16 @@ class DeadLetter:
     def error(self) -> str:
         """The task's error text, or why its message was dead-lettered. May contain task arguments."""
         if self.failure:
-            return self.failure.error
+            return masking.masked(self.failure.error, self.secrets)
         if self.worker is None:
             return self.reason.description
-        detail = f": {self.worker.detail}" if self.worker.detail else ""
+        detail = f": {masking.masked(self.worker.detail, self.secrets)}" if self.worker.detail else ""
         return f"{self.reason.description} {self.worker.node}: {self.worker.kind}{detail}"
 
     @property
     def traceback(self) -> str:
         """The traceback of a failed task. A dead letter has none."""
-        return self.failure.traceback if self.failure else ""
+        return masking.masked(self.failure.traceback, self.secrets) if self.failure else ""
 
     @property
     def node(self) -> str:
@@ -274,8 +277,9 @@ def _payload(body: Any) -> Any:
 def _shown_arguments(headers: dict[str, Any], payload: Any, body: bytes | str) -> str:
     shown = [headers.get(name) for name in _ARGUMENT_HEADERS]
     if shown == [None, None]:
-        return _arguments(payload, body)[:_LONGEST_ARGUMENTS]
-    return _joined(field for field in shown if field not in ("()", "[]", "{}"))
+        text = _arguments(payload, body)[: 2 * _LONGEST_ARGUMENTS]
+        return masking.masked(text, masking.secrets(headers, payload))[:_LONGEST_ARGUMENTS]
+    return _joined(text for text in masking.arguments(headers, payload) if text not in {"()", "[]", "{}"})
 
 
 def _arguments(payload: Any, body: bytes | str) -> str:

@@ -6,6 +6,7 @@ Messages that were read but not removed are requeued in their original position 
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import struct
 import time
@@ -343,4 +344,7 @@ class Publisher:
                 next_step="check clusterkit cluster status, then run the same command to resume",
             ) from error
         if queue in self._queues:
-            announcer.task_sent(self._connection, message.headers, queue, {})
+            body = None
+            with contextlib.suppress(ValueError, TypeError, RecursionError):
+                body = json.loads(message.body)
+            announcer.task_sent(self._connection, message.headers, queue, {}, body)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime.contract import parameters, publish_ids
+from clusterkit.runtime.contract import masking, parameters, publish_ids
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -152,6 +152,8 @@ class Results:
     ) -> bool:
         """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
         if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
+            if dead.secrets:  # without that header, the event `task-sent` could not mask them by position
+                dead.message.headers["argsrepr"] = masking.arguments(dead.message.headers, None)[0]
             dead.message.headers.pop(parameters.HEADER, None)
         if reason := destination.skip_reason(dead):
             done.left[reason] += 1

@@ -26,7 +26,7 @@ from kombu.serialization import loads
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
-from clusterkit.runtime.contract import custom_properties, notices, priority_order
+from clusterkit.runtime.contract import custom_properties, masking, notices, priority_order
 from clusterkit.runtime.contract.attempts import FIELD, Attempt, State
 from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import ENTRY
@@ -242,7 +242,7 @@ def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[st
 
 
 def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
-    described = notices.described(call.headers, call.delivery_info.get("routing_key"))
+    described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
     described |= call.attempt.to_event()
     published = described.pop("published") or "null"
     common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
@@ -284,6 +284,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     events = ""
     if call.events:
         received, start, success = call.events
+        text = masking.masked(text, masking.running.get())
         attempt.state, attempt.cpu, attempt.memory = State.SUCCESS, result.usage.cpu, result.usage.memory
         events = (
             f"{received},{start}{started:.6f}}},{success}{time.time():.6f},"

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from celery.utils.saferepr import saferepr
-
 if TYPE_CHECKING:
     from celery import Celery
 
@@ -34,7 +32,10 @@ def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> st
         return None
     wanted = shown.translate(_PUNCTUATION)
     # repr() gives the same text for most arguments, at a tenth of the cost of saferepr().
-    if len(shown) < limit and "..." not in shown and repr(value).translate(_PUNCTUATION) == wanted:
+    is_whole = len(shown) < limit and "..." not in shown and "<Unrepresentable" not in shown
+    if is_whole and repr(value).translate(_PUNCTUATION) == wanted:
         return None
+    from celery.utils.saferepr import saferepr  # noqa: PLC0415 - every command imports this module
+
     generated = saferepr(value, limit, maxlevels=(settings or {}).get("task_repr_maxlevels", 3))
     return None if generated.translate(_PUNCTUATION) == wanted else shown

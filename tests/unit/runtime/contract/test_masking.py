@@ -1,0 +1,123 @@
+"""Arguments are shortened one by one, and secrets are masked wherever a text has them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from urllib.parse import urlencode
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+
+from clusterkit.runtime.contract import masking, parameters
+from clusterkit.runtime.contract.attempts import LONGEST_VALUE
+
+SECRET = "s3cret/'\"\\ é"
+
+
+def message(*args: Any, **kwargs: Any) -> tuple[dict[str, Any], Any]:
+    """Return the headers and the body that a worker gets from stock Celery."""
+    sent = Celery(set_as_current=False).amqp.as_task_v2("id", "task", args, kwargs)
+    return sent.headers, json.loads(json.dumps(sent.body))
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        ("x" * 9_000, "cus_1"),
+        (["\n" * 900] * 900, "cus_1"),
+        (list(range(9_000)), "cus_1"),
+        ({"items": [{"customer": "cus_1"}]},),
+        ({"items": [{"note": "x" * 9_000, "customer": {"id": "cus_1"}}] * 90},),
+        ({**{f"field{number}": "x" * 900 for number in range(90)}, "customer": "cus_1"},),
+    ],
+    ids=["text", "escapes", "numbers", "nested", "records", "fields"],
+)
+def test_an_id_that_celery_cuts_off_is_shown(args: tuple[Any, ...]) -> None:
+    headers, body = message(*args)
+    shown, _ = masking.arguments(headers, body)
+    assert "cus_1" not in headers["argsrepr"]
+    assert "'cus_1'" in shown
+    assert len(shown) <= LONGEST_VALUE
+
+
+def test_ordinary_arguments_and_a_callers_own_text_are_unchanged() -> None:
+    headers, body = message(1, "a", max_tokens=5, tokenizer="b")
+    assert masking.arguments(headers, body) == ("(1, 'a')", "{'max_tokens': 5, 'tokenizer': 'b'}")
+    headers, body = message("x" * 9_000, "cus_1", password=SECRET, user="ann")
+    assert masking.arguments(headers | {"argsrepr": "(...)", "kwargsrepr": "{}"}, body) == ("(...)", "{}")
+
+
+@pytest.mark.parametrize(
+    "key", ["password", "DB_PASSWORD", "accessToken", "X-Api-Key", "apikey", "password2"]
+)
+@pytest.mark.parametrize("value", [SECRET, 7, {"a": [SECRET, 7]}, SECRET * 900])
+@pytest.mark.parametrize("has_body", [True, False])
+def test_masks_a_value_by_its_key(key: str, value: Any, has_body: bool) -> None:
+    headers, body = message(user="ann", options={key: value})
+    _, shown = masking.arguments(headers, body if has_body else None)
+    assert shown.startswith(f"{{'user': 'ann', 'options': {{'{key}': '***'")
+    assert not {"7", "3"} & set(shown)
+
+
+def test_masks_a_positional_argument_by_its_parameter() -> None:
+    headers, body = message("ann", "123", "last")
+    headers[parameters.HEADER] = "task(user, /, password, more=..., *, token=...)"
+    assert masking.arguments(headers, body)[0] == "('ann', '***', 'last')"
+    assert masking.arguments(headers, None)[0] == "(***)"
+
+
+@pytest.mark.parametrize(
+    "repeat",
+    [str, repr, json.dumps, lambda text: repr(ValueError(repr(text))), lambda text: urlencode({"q": text})],
+)
+def test_masks_a_secret_that_a_text_repeats(repeat: Any) -> None:
+    known = masking.secrets(*message([{"credentials": {"key": SECRET, "pin": 1}}]))
+    text = masking.masked(f"1 of {repeat(SECRET)}", known)
+    assert text.startswith("1 of ")
+    assert "***" in text
+    assert "s3cret" not in text
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Error('GET /?api_key=abc&page=2')", "Error('GET /?api_key=***&page=2')"),
+        ("Error('GET /?token=abc')", "Error('GET /?token=***')"),
+        ("Login(password=Text('a, b'), user='ann')", "Login(password=***, user='ann')"),
+        ('{"token": "a\\"b", "n": 1}', '{"token": "***", "n": 1}'),
+        ("'{\\'token\\': \\'a b\\', \\'n\\': 1}'", "'{\\'token\\': \\'***\\', \\'n\\': 1}'"),
+        ("invalid token: expired, token==1", "invalid token: expired, token==1"),
+    ],
+)
+def test_masks_an_assignment_in_any_text(text: str, expected: str) -> None:
+    assert masking.masked(text) == masking.masked(expected) == expected
+
+
+def test_the_list_of_keys_can_be_extended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(masking, "_names", masking._Names(masking.KEYS))
+    assert masking.secrets(*message(tax_id="1", token="2")) == ("2",)
+    masking.extend(["tax-id"])
+    assert set(masking.secrets(*message(tax_id="1", token="2"))) == {"1", "2"}
+
+
+def test_accepts_objects_that_only_pickle_can_send() -> None:
+    class Array:
+        def __bool__(self) -> bool:
+            raise ValueError
+
+        def __repr__(self) -> str:
+            raise ValueError
+
+    token = uuid4()
+    sent = Celery(set_as_current=False).amqp.as_task_v2("id", "task", (Array(),), {"token": token})
+    assert masking.secrets(sent.headers, sent.body) == (str(token),)
+    assert masking.arguments(sent.headers, sent.body)[1] == "{'token': '***'}"
+
+
+def test_accepts_malformed_and_circular_bodies() -> None:
+    circle: dict[str, Any] = {}
+    circle["token"] = circle["next"] = circle
+    for body in (None, 1, "text", [], [1], [1, 2], {"args": 1}, [[circle], circle]):
+        masking.arguments({"task": [], "argsrepr": "(...)", "kwargsrepr": 1}, body)
