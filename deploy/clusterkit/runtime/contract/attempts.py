@@ -24,6 +24,8 @@ FIELD: Final = "attempt"
 VERSION: Final = 1
 #: Characters kept of a name or an id, and of an error or its detail.
 LONGEST_NAME, LONGEST_VALUE = 250, 2_000
+#: Bytes kept of what an attempt logged.
+LONGEST_LOG: Final = 4_096
 #: The steps of a workflow that an attempt lists after its own task and group.
 MAX_STEPS: Final = 10
 #: The year 5138. `datetime` cannot show much later times.
@@ -127,6 +129,10 @@ class Attempt:
     """Whether the message became a dead letter. The state is then FAILURE, or REVOKED if it had expired."""
     discarded: bool = False
     """Whether the message of a failure was not kept, so that it cannot be retried."""
+    log: str = ""
+    """The end of what the task logged or printed, if it failed, was retried or was requeued."""
+    log_lost: bool = False
+    """Whether its process was killed or died before it could pass on the `log`."""
     links: tuple[Link, ...] = ()
 
     def to_event(self) -> dict[str, Any]:
@@ -187,10 +193,12 @@ class Attempt:
                 attempt.error = without_arguments(error)
             attempt.detail = text(get("detail"), 2 * LONGEST_VALUE)
             attempt.dead, attempt.discarded = get("dead") is True, get("discarded") is True
+            if "log" in own or "log_lost" in own:
+                attempt.log, attempt.log_lost = text(get("log"), LONGEST_LOG), get("log_lost") is True
         return attempt
 
 
-_OPTIONAL: Final = ("release", "retries", "redelivered", "error", "discarded")
+_OPTIONAL: Final = ("release", "retries", "redelivered", "error", "discarded", "log", "log_lost")
 _NUMBERS: Final = ("started", "waited", "runtime", "cpu", "memory")
 
 

@@ -79,8 +79,13 @@ class ShownAttempt(TypedDict):
     queue: str
     node: str
     release: str
+    commit: str
+    """The release's Git commit and subject, if they are known."""
     error: str
     detail: str
+    log: str
+    log_lost: bool
+    """Whether the process that had the log lines was killed or died."""
 
 
 class Member(TypedDict):
@@ -117,6 +122,10 @@ class Description(TypedDict):
     result: str | None
     error: str
     traceback: str | None
+    short_traceback: str | None
+    """With short paths, and without the frames of Celery and clusterkit."""
+    log_command: str
+    """The command that shows the task's whole log."""
     progress: Progress | None
     sent: str | None
     due: str | None

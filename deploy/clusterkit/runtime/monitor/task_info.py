@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import shlex
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
@@ -10,8 +12,9 @@ from celery import states
 
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State, word
-from clusterkit.runtime.contract.store_keys import SCAN_COUNT
-from clusterkit.runtime.monitor import task_ids
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.store_keys import COMMITS, SCAN_COUNT
+from clusterkit.runtime.monitor import task_ids, tracebacks
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
 
 if TYPE_CHECKING:
@@ -109,6 +112,16 @@ def whole_id(store: Redis, text: str) -> str:
     return task_ids.expand(text, (key.decode(errors="replace").removeprefix(prefix) for key in keys))
 
 
+def commit_of(store: Redis, release: str) -> str:
+    """Return the Git commit and subject of ``release``, or "" if the deployment has stored none."""
+    from redis.exceptions import NoPermissionError  # noqa: PLC0415 - slow to import
+
+    with contextlib.suppress(NoPermissionError):  # an existing store may have the rules of 1.0.0rc2
+        if release and isinstance(commit := store.hget(COMMITS, release), bytes):
+            return commit.decode(errors="replace")
+    return ""
+
+
 def describe(store: Redis, file: ClusterFile, task_id: str, history: History | None = None) -> Description:
     """Return what is known about a task. Without a ``history``, that is what its result says.
 
@@ -144,6 +157,8 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         notes.append("Other tasks of this age were deleted, so its parent and children may be missing.")
     if is_unmatched:
         notes = [_UNMATCHED]
+    traceback = (row["error"] and (result.traceback or task.traceback)) or None
+    cluster = "" if file.cluster == DEFAULT_CLUSTER else f" --cluster {file.cluster}"
     return {
         "id": task_id,
         "name": task.name,
@@ -151,18 +166,20 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         "label": row["label"],
         "last_seen": row["last_seen"],
         "queue": queue or None,
-        "args": result.args or task.args or None,
-        "kwargs": result.kwargs or task.kwargs or None,
+        "args": task.args or result.args or None,
+        "kwargs": task.kwargs or result.kwargs or None,
         "result": (result.value if result.status else task.state is State.SUCCESS and task.result) or None,
         "error": row["error"] and (result.error or row["error"]),
-        "traceback": (row["error"] and (result.traceback or task.traceback)) or None,
+        "traceback": traceback,
+        "short_traceback": traceback and tracebacks.folded(traceback),
+        "log_command": f"clusterkit cluster logs --task {shlex.quote(task_id)}{cluster}",
         "progress": result.progress,
         "sent": _time(task.sent or result.sent),
         "due": row["due"],
         "next_retry": row["due"] if task.state is State.RETRY else None,
         "parent": task.parent_id or (result.parent_id != task_id and result.parent_id) or None,
         "children": (sent_ids or (history.children([task_id])[task_id] if history else []))[:_MAX_CHILDREN],
-        "attempts": [_shown(attempt, queue) for attempt in attempts],
+        "attempts": [_shown(attempt, queue, commit_of(store, attempt.release)) for attempt in attempts],
         "action": "" if is_unmatched else _action(task, attempts),
         "workflow": steps,
         "waiting": workflow_steps.waiting(steps),
@@ -198,7 +215,7 @@ def _attempts(task: Task, result: results.Result) -> list[Attempt]:
     return attempts
 
 
-def _shown(attempt: Attempt, queue: str) -> ShownAttempt:
+def _shown(attempt: Attempt, queue: str, commit: str) -> ShownAttempt:
     return {
         "state": attempt.state,
         "dead": attempt.dead,
@@ -210,8 +227,11 @@ def _shown(attempt: Attempt, queue: str) -> ShownAttempt:
         "queue": queue,
         "node": attempt.node,
         "release": attempt.release,
+        "commit": commit,
         "error": attempt.error,
         "detail": attempt.detail,
+        "log": attempt.log,
+        "log_lost": attempt.log_lost or (attempt.state is State.INTERRUPTED and bool(attempt.started)),
     }
 
 

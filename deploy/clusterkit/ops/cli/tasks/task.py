@@ -193,6 +193,7 @@ def _print_lines(*texts: str) -> None:
 def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Show a task's state, attempts and workflow, and what it waits for.
 
+    A failed attempt has its last log lines. The traceback is shortened; `--json` also has the whole one.
     A task that no sender or worker has reported is UNKNOWN. Arguments that the caller hid stay hidden.
 
     \b
@@ -222,6 +223,29 @@ def _line(prefix: str, state: str, *words: str | None, label: str = "", mark: st
     stdout.print(Text.assemble(prefix, (badge, colour), text, (mark, "bold")), soft_wrap=True)
 
 
+def _print_attempts(task: Description) -> None:
+    for number, attempt in enumerate(task["attempts"], 1):
+        times = {"waited": attempt["wait"], "ran": attempt["seconds"]}
+        _line(
+            f"attempt {number:<3}",
+            attempt["state"],
+            "dead-lettered" if attempt.get("dead") else "",  # Flower of 1.0.0rc2 does not send it
+            attempt["started"] or attempt["ended"],
+            *(f"{verb} {seconds:g} s" for verb, seconds in times.items() if seconds is not None),
+            *(attempt["node"], attempt["release"], attempt.get("commit"), attempt["error"]),
+        )
+        lost = (
+            "Its log lines were lost with its process. The node's log has them."
+            if attempt.get("log_lost")
+            else ""
+        )
+        for block in (attempt.get("log", ""), attempt["detail"], lost):
+            _print_lines(textwrap.indent(block.expandtabs(), " " * 11))
+    _print_lines(task.get("short_traceback") or "")
+    if task["attempts"] and task.get("log_command"):
+        print_line(f"whole log  {readable(task['log_command'])}")
+
+
 def _print(task: Description) -> None:
     def member_line(prefix: str, member: Member) -> None:
         mark = "  ← this task" if member["id"] == task["id"] else ""
@@ -232,17 +256,7 @@ def _print(task: Description) -> None:
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "sent", "due", "parent"):
         if facts[name]:
             print_line(f"{name:11}{readable(str(facts[name]))}")
-    for number, attempt in enumerate(task["attempts"], 1):
-        times = {"waited": attempt["wait"], "ran": attempt["seconds"]}
-        _line(
-            f"attempt {number:<3}",
-            attempt["state"],
-            "dead-lettered" if attempt.get("dead") else "",  # Flower of 1.0.0rc2 does not send it
-            attempt["started"] or attempt["ended"],
-            *(f"{verb} {seconds:g} s" for verb, seconds in times.items() if seconds is not None),
-            *(attempt["node"], attempt["release"], attempt["error"]),
-        )
-        _print_lines(textwrap.indent(attempt["detail"], " " * 11))
+    _print_attempts(task)
     if task["workflow"]:
         print_line(f"workflow   {readable(task['waiting'])}")
     for step in task["workflow"]:

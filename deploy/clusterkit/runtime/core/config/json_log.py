@@ -47,10 +47,11 @@ class JsonLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return ``record`` as one line of JSON."""
         time = datetime.fromtimestamp(record.created, UTC)
+        record.message = record.getMessage()  # as `logging.Formatter` does
         fields = {
             "time": time.isoformat(timespec="milliseconds"),
             "level": record.levelname,
-            "message": record.getMessage(),
+            "message": record.message,
             **_task(record),
             "traceback": self.formatException(record.exc_info) if record.exc_info else record.exc_text,
             "stack": record.stack_info,

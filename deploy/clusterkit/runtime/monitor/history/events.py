@@ -6,6 +6,7 @@ import contextlib
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE, Attempt, number, text
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
@@ -64,7 +65,7 @@ class NodeEvent(NamedTuple):
 def parse(
     event: Mapping[str, object], now: float, *, arguments: bool = True
 ) -> Sent | Delivery | NodeEvent | None:
-    """Return ``event``, or None if it adds nothing. Without ``arguments``, drop arguments and results."""
+    """Return ``event``, or None if it adds nothing. Without ``arguments``, drop those, results and logs."""
     kind = text(event.get("type"))
     at = number(event.get("timestamp")) or now
     longest = LONGEST_VALUE if arguments else 0
@@ -79,14 +80,18 @@ def parse(
     # An outcome repeats the call if no node may have reported the arrival.
     call = _call(event, longest) if kind == "task-received" or "queue" in event else None
     traceback = text(event.get("traceback"), _LONGEST_TRACEBACK)
+    # Stock Celery and 1.0.0rc2 mask nothing, and a producer may have an older list of keys.
+    attempt.error = attempt.error and masking.masked(attempt.error)
+    if not arguments:
+        attempt.log = ""
     return Delivery(
         task_id,
         at,
         call,
         attempt,
         text(event.get("name")),
-        text(event.get("result"), longest),
-        traceback and without_arguments(traceback),
+        masking.masked(text(event.get("result"), longest)),
+        traceback and masking.masked(without_arguments(traceback)),
         bool(event.get("unsent")),
     )
 
@@ -95,8 +100,8 @@ def _call(event: Mapping[str, object], longest: int) -> Call:
     return Call(
         text(event.get("name")),
         text(event.get("queue")),
-        text(event.get("args"), longest),
-        text(event.get("kwargs"), longest),
+        masking.masked(text(event.get("args"), longest)),
+        masking.masked(text(event.get("kwargs"), longest)),
         number(event.get("published")),
         seconds(event.get("eta")),
         seconds(event.get("expires")),

@@ -123,6 +123,7 @@ class ErrorBoundary:
             try:
                 if isinstance(outcome, HardTimeLimit):
                     request.stack_at_limit = stacks.of_error(outcome)
+                    request.usage = outcome.usage or request.usage
                     timed_out(False, outcome.seconds)  # noqa: FBT003 - Celery's signature
                 elif not green_pools.is_terminated():
                     (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)

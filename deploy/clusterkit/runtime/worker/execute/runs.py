@@ -18,7 +18,9 @@ from celery.utils.imports import symbol_by_name
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.internals import exception_of
+from clusterkit.runtime.worker.execute import log_lines
 from clusterkit.runtime.worker.settle.ending import Usage
+from clusterkit.runtime.worker.settle.failures import HardTimeLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,18 +46,27 @@ def _result(values: tuple[Any, ...], *usage: Any) -> Result:
 
 def measured(owns: Literal["process", "thread", ""], trace: Callable[..., Any], *job: Any) -> Result:
     """Call Celery's ``trace`` function for a task that ``owns`` its process, its thread or neither."""
-    started = time.monotonic()
-    if owns == "process":
-        before = resource.getrusage(resource.RUSAGE_SELF)
-        values = trace(*job)
-        after = resource.getrusage(resource.RUSAGE_SELF)
-        cpu = max(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, 0)
-        return _result(
-            values, time.monotonic() - started, cpu, (after.ru_maxrss - before.ru_maxrss) * _RSS_UNIT
-        )
-    cpu = time.thread_time()
-    values = trace(*job)
-    return _result(values, time.monotonic() - started, time.thread_time() - cpu if owns else None)
+    lines, started = log_lines.begin(), time.monotonic()
+    cpu = memory = None
+    try:
+        if owns == "process":
+            before = resource.getrusage(resource.RUSAGE_SELF)
+            values = trace(*job)
+            after = resource.getrusage(resource.RUSAGE_SELF)
+            cpu = max(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, 0)
+            memory = (after.ru_maxrss - before.ru_maxrss) * _RSS_UNIT
+        else:
+            cpu_before = time.thread_time()
+            values = trace(*job)
+            cpu = time.thread_time() - cpu_before if owns else None
+    except HardTimeLimit as limit:
+        limit.usage = Usage(time.monotonic() - started, log=log_lines.text(lines))
+        raise
+    finally:
+        log_lines.current.set(None)
+    return _result(
+        values, time.monotonic() - started, cpu, memory, log_lines.text(lines) if values[0] else ""
+    )
 
 
 def in_pool_process(trace: Callable[..., Any], name: str, *job: Any) -> Any:

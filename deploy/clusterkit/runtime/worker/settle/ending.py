@@ -12,7 +12,7 @@ import os
 import time
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from celery.exceptions import Ignore, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
@@ -23,8 +23,8 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.compat.results.ignored_results import REPLACED
 from clusterkit.runtime.compat.worker.request import BaseRequest, decoded_body, send_ack, send_reject
-from clusterkit.runtime.contract import attempts, notices, size_limits
-from clusterkit.runtime.contract.attempts import LONGEST_VALUE, Attempt, State
+from clusterkit.runtime.contract import attempts, masking, notices, size_limits
+from clusterkit.runtime.contract.attempts import LONGEST_LOG, LONGEST_VALUE, Attempt, State
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import ENTRY, SENT
@@ -40,13 +40,20 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+#: The fields of Celery's events that can repeat a secret.
+_TEXTS: Final = frozenset({"result", "exception", "traceback"})
+#: The outcomes that are recorded with the task's log lines.
+_EXPLAINED: Final = frozenset({State.FAILURE, State.RETRY, State.REQUEUED})
+
 
 class Usage(NamedTuple):
-    """What one run of a task took. The values are those of the same names in `Attempt`."""
+    """What one run of a task took and logged. The values are those of the same names in `Attempt`."""
 
     runtime: float | None = None
     cpu: float | None = None
     memory: int | None = None
+    log: str = ""
+    """Unmasked, and empty after a success."""
 
 
 @dataclass(slots=True)
@@ -75,6 +82,9 @@ def end(request: EndingRequest, ending: Ending) -> None:
     is_first = not request.has_ended
     if is_first and request.acknowledged and not ending.events:
         _add_missing_event(ending)
+    for fields in ending.events.values():
+        for name in fields.keys() & _TEXTS:
+            fields[name] = fields[name] and request.masked(str(fields[name]))
     request.has_ended = request.has_ended or bool(ending.events)
     has_message = ending.fate == "acknowledge" or request.is_orphan or not request.task.acks_late
     is_kept = ending.has_failed and has_message and is_first and failed_tasks.is_wanted(request, ending.error)
@@ -114,7 +124,7 @@ def _count(request: EndingRequest, ending: Ending) -> None:
         counters.succeeded(request.type, ending.result[1])
         counters.sent_by(sender, request.type, "succeeded")
     if ending.fate == "requeue" and (request.time_start or ending.error):
-        errors["requeued"] = safe_repr(ending.error) if ending.error else ""
+        errors["requeued"] = request.masked(safe_repr(ending.error)) if ending.error else ""
     if failed := ending.events.get("task-failed"):
         errors["failed"] = failed.get("traceback") or failed.get("exception")
     if retried := ending.events.get("task-retried"):
@@ -141,11 +151,14 @@ def _conclude(request: EndingRequest, ending: Ending, *, is_kept: bool) -> tuple
     elif isinstance(error, Retry):
         attempt.due, error = _due(error, request), error.exc
     if error and attempt.state is not State.SUCCESS:
-        attempt.error = without_arguments(safe_repr(get_pickled_exception(error)))[:LONGEST_VALUE]
-    attempt.detail = detail = rejected.get("detail") or request.detail
-    if len(detail) > LONGEST_VALUE:  # keep the title and the innermost frames
-        attempt.detail = detail.partition("\n")[0] + "\n  ...\n" + detail[-LONGEST_VALUE:].partition("\n")[2]
-    attempt.runtime, attempt.cpu, attempt.memory = request.usage
+        attempt.error = request.masked(without_arguments(safe_repr(get_pickled_exception(error))))[
+            :LONGEST_VALUE
+        ]
+    attempt.detail = _shortened(request.masked(rejected.get("detail") or request.detail))
+    attempt.runtime, attempt.cpu, attempt.memory, log = request.usage
+    if attempt.state in _EXPLAINED:
+        attempt.log = request.masked(log).encode(errors="replace")[-LONGEST_LOG:].decode(errors="ignore")
+        attempt.log_lost = bool(request.detail) and attempt.runtime is None
     if attempt.state is State.SUCCESS:
         attempt.runtime = None  # the event has Celery's
     elif attempt.runtime is None and attempt.started:
@@ -155,6 +168,13 @@ def _conclude(request: EndingRequest, ending: Ending, *, is_kept: bool) -> tuple
     if ENTRY in request.request_dict:
         periodic_runs.note(request.request_dict, attempt.state)
     return kind, attempt
+
+
+def _shortened(detail: str) -> str:
+    """Keep the title and the innermost frames of a long ``detail``."""
+    if len(detail) <= LONGEST_VALUE:
+        return detail
+    return detail.partition("\n")[0] + "\n  ...\n" + detail[-LONGEST_VALUE:].partition("\n")[2]
 
 
 def _due(retry: Retry, request: EndingRequest) -> float | None:
@@ -211,6 +231,11 @@ class EndingRequest(BaseRequest):
         super().__init__(*args, **options)
         is_again = bool(self.delivery_info["redelivered"])
         self.attempt = received(self.request_dict, decoded_body(self), self.hostname, redelivered=is_again)
+        self._secrets = masking.secrets(self.request_dict, decoded_body(self))  # the task may change the body
+
+    def masked(self, text: str) -> str:
+        """Return ``text`` without the secrets in the task's arguments."""
+        return masking.masked(text, self._secrets)
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[Ending]:
@@ -286,7 +311,7 @@ class EndingRequest(BaseRequest):
 
     def described(self) -> dict[str, Any]:
         """Return the fields of the event `task-received`."""
-        return notices.described(self.request_dict, self.delivery_info.get("routing_key"))
+        return notices.described(self.request_dict, self.delivery_info.get("routing_key"), decoded_body(self))
 
     def _count_start(self) -> None:
         attempt = self.attempt

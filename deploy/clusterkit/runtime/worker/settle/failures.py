@@ -53,6 +53,8 @@ class HardTimeLimit(BaseException):
     def __init__(self, seconds: float) -> None:
         super().__init__(seconds)
         self.seconds = seconds
+        #: The `ending.Usage` of the run, if it was measured.
+        self.usage: Any = None
 
 
 def is_termination(error: BaseException) -> bool:

@@ -362,9 +362,11 @@ def runtime_modules() -> Iterator[set[str]]:
 MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batches", "prefork", "counters"}
 #: The modules that measure a run, end its delivery and describe its attempt.
 MESSAGE_PATH |= {"runs", "ending", "attempts"}
+#: Those that find the secrets in its arguments.
+MESSAGE_PATH |= {"masking", "parameters"}
 
 
-def test_a_parsed_message_crosses_at_most_twelve_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_fourteen_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")
@@ -375,7 +377,7 @@ def test_a_parsed_message_crosses_at_most_twelve_runtime_modules(start: Start) -
     assert crossed <= MESSAGE_PATH | {"request"}
 
 
-def test_a_message_on_the_fast_path_crosses_only_six_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_seven_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -401,7 +403,15 @@ def test_a_message_on_the_fast_path_crosses_only_six_more_modules(
             batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
-    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "tracer", "soft_limit", "wrappers", "watchdog"}
+    assert crossed - MESSAGE_PATH == {
+        "log_lines",
+        "fast_path",
+        "notices",
+        "tracer",
+        "soft_limit",
+        "wrappers",
+        "watchdog",
+    }
 
 
 def test_the_fast_path_reports_one_measured_attempt_for_each_task(
