@@ -67,7 +67,7 @@ REPORTED = {
         r'flower (\S+) (parent|parent_id|children): .*"\1".* -> ',
         r'flower (old\.\S+) root(_id)?: - -> "\1"',
         r'flower \w+\.unfinished.waiting (received: true -> false|state: "RECEIVED" -> "PENDING")',
-        r'flower rare.rate.2 (eta: - -> |state: "RECEIVED" -> "REQUEUED")',
+        r'flower rare.rate.2 (eta: - -> |state: "RECEIVED" -> "DEFERRED")',
         r"(flower|times) \w+\.(chains.skipped|failed_chord.body|ignored.2|revoked.1) \w+: - -> ",
     ],
     (PAGE, "Ignore"): [r"(result|expiry) \w+\.ignored.2 \S+: - -> "],

@@ -46,7 +46,7 @@ class State(StrEnum):
     RETRY = "RETRY"
     REQUEUED = "REQUEUED"
     DEFERRED = "DEFERRED"
-    """The node could not run the message, which waits for a node of another release."""
+    """The node has postponed the message: for a key, a rate limit or a node of another release."""
     REPLACED = "REPLACED"
     """The task called `replace`. Its id now belongs to the last step of the replacement."""
     INTERRUPTED = "INTERRUPTED"

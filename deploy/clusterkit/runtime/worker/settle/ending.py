@@ -145,7 +145,7 @@ def _conclude(request: EndingRequest, ending: Ending, *, is_kept: bool) -> tuple
     attempt, error = request.attempt, ending.error
     attempt.state, attempt.due = attempts.EVENTS[kind], rejected.get("due")
     if rejected.get("requeue"):
-        attempt.state = State.DEFERRED if request.obstacle else State.REQUEUED
+        attempt.state = State.DEFERRED if attempt.due else State.REQUEUED
     elif isinstance(error, Ignore):
         attempt.state, error = State.REPLACED if str(error) == REPLACED else attempt.state, None
     elif isinstance(error, Retry):
