@@ -174,7 +174,7 @@ def _summary(request: Any, secrets: tuple[str, ...]) -> dict[str, Any]:
 def _masked(request: Any, result: Any, traceback: Any, secrets: tuple[str, ...]) -> dict[str, str]:
     """Return the value of `stored_results.MASKED`. A reader of the result cannot find the ``secrets``."""
     args, kwargs = masking.arguments(request, (request.get("args"), request.get("kwargs")))
-    if not isinstance(request.get("argsrepr"), str):
+    if request and not isinstance(request.get("argsrepr"), str):
         args, kwargs = (_summary(request, secrets)[field] for field in ("args", "kwargs"))
     if isinstance(result, dict) and "exc_type" in result:
         value = stored_results.error_text(result)
@@ -308,6 +308,10 @@ class Backend(EncodingBackend):
         `argsrepr` or `kwargsrepr` to hide sensitive arguments, that text replaces them.
         """
         meta: dict[str, Any] = super().result_meta(result, state, traceback, request, **options)
+        call = request or {}  # Celery stores the failure of a chord's body without a request
+        secrets = masking.secrets(call, (call.get("args"), call.get("kwargs"))) + masking.running.get()
+        if secrets:
+            meta[stored_results.MASKED] = _masked(call, result, traceback, secrets)
         if not request:
             return meta
         meta |= publish_ids.marks(request)
@@ -316,9 +320,6 @@ class Backend(EncodingBackend):
         is_early = state == states.SUCCESS and not _is_done.get()
         if is_early and SENT in meta and (request.get("chain") or request.get("callbacks")):
             meta.setdefault(FIRST_SENT, meta.pop(SENT))  # so that it does not pass `publish_ids.succeeded`
-        secrets = masking.secrets(request, (request.get("args"), request.get("kwargs")))
-        if secrets := secrets + masking.running.get():
-            meta[stored_results.MASKED] = _masked(request, result, traceback, secrets)
         if "args" not in meta:
             return meta | _summary(request, secrets)
         for field in ("args", "kwargs"):

@@ -13,6 +13,7 @@ from celery.exceptions import ChordError, Ignore, Reject
 
 from clusterkit.runtime.compat.app.canvas import patch_canvas
 from clusterkit.runtime.compat.results import ignored_results
+from clusterkit.runtime.monitor.history import results
 from tests.support.servers.resultstore import Store
 
 from .test_backend import store
@@ -23,6 +24,10 @@ __all__ = ["store"]
 TIMEOUT = 60
 #: How often `count` was called, by its argument.
 calls: Counter[str] = Counter()
+
+
+def login(password: str) -> None:
+    raise PermissionError(password)
 
 
 def expire_result(task: Task, task_id: str) -> str:
@@ -68,6 +73,7 @@ def app(store: Store) -> Iterator[Celery]:
         return value
 
     app.task(name="expire", bind=True)(expire_result)
+    app.task(name="login")(login)
 
     @app.task(name="count")
     def count(counted: str) -> None:
@@ -94,6 +100,16 @@ def test_ignore_in_the_header_fails_the_chord(app: Celery, how: str) -> None:
         with pytest.raises(ChordError, match=r"^Dependency ") as caught:
             end(app, sent.id)
         assert header[-1] is not part or part_id in str(caught.value)
+
+
+def test_pages_do_not_show_a_header_tasks_secret_in_the_bodys_failure(app: Celery) -> None:
+    header = [app.signature("login", kwargs={"password": "s3cret"}), app.signature("add", (1, 2))]
+    sent = chord(header, app.signature("heard"), app=app).apply_async()
+    with pytest.raises(ChordError, match="s3cret"):
+        end(app, sent.id)
+    shown = results.parse(app.backend.get(app.backend.get_key_for_task(sent.id)))
+    assert "PermissionError('***')" in shown.error
+    assert "s3cret" not in str(shown)
 
 
 def test_replaced_header_task_has_its_replacements_result(app: Celery) -> None:
