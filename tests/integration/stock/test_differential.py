@@ -64,6 +64,7 @@ REPORTED = {
         r"flower \S+ (sent: false -> true|(routing_key|uncertain): - -> )",
         r'flower \S+ (eta|expires): "TIME\S+" -> "TIME\+00:00"',
         r'flower \S+ state: "STARTED" -> "IGNORED"',
+        r'flower \S+ exception: ("None" -> -|"ExceptionWithTraceback\(\)" -> "TimeLimitExceeded\(3\)")$',
         r'flower (\S+) (parent|parent_id|children): .*"\1".* -> ',
         r'flower (old\.\S+) root(_id)?: - -> "\1"',
         r'flower \w+\.unfinished.waiting (received: true -> false|state: "RECEIVED" -> "PENDING")',
