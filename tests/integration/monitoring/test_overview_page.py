@@ -128,6 +128,11 @@ def test_the_page_of_a_node_shows_how_long_its_tasks_have_run_and_has_no_control
     assert "threads" in page.locator("#contents dl").first.inner_text()
     assert not page.locator("main :is(form, button, input)").count()
     browser.check_layout(page, "worker")
+    rows.first.get_by_role("link", name="tasks.probes.sleep").click()
+    attempts = page.get_by_role("table", name="Attempts")
+    attempts.get_by_text(re.compile(r"[1-9]\d*[sm] so far")).wait_for()
+    attempts.get_by_role("link", name="bad").click()
+    page.wait_for_url("**/tasks?release=bad")
 
 
 def test_times_can_be_local_on_every_page(page: Page) -> None:

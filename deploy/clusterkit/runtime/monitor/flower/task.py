@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from amqp.exceptions import AMQPError
@@ -12,6 +14,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor import task_ids, task_info, timetable
+from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Action, Page
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
@@ -30,6 +33,11 @@ class TaskView(Page):
 
     sign = staticmethod(task_info.sign)
     relative = staticmethod(timetable.relative)
+
+    @staticmethod
+    def age(started: str) -> str:
+        """Return the time since ``started``, which is in ISO 8601."""
+        return duration(max(round(time.time() - datetime.fromisoformat(started).timestamp()), 0))
 
     def selected(self, *path: str) -> list[str]:
         """Return the ids of the tasks that the form acts on."""

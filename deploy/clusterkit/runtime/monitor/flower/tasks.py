@@ -10,7 +10,6 @@ import threading
 import time
 import uuid
 from dataclasses import dataclass, field, replace
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from redis.exceptions import RedisError
@@ -19,7 +18,6 @@ from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_info
-from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.jobs import Job, lengths
 from clusterkit.runtime.monitor.flower.page import Action
@@ -99,11 +97,6 @@ class TasksPage(TaskView):
                 rounded = math.ceil if name.endswith("until") else math.floor
                 filters[name] = _utc(rounded(float(filters[name])))
         return filters
-
-    @staticmethod
-    def age(started: str) -> str:
-        """Return the time since ``started``, which is in ISO 8601."""
-        return duration(max(round(time.time() - datetime.fromisoformat(started).timestamp()), 0))
 
     def link(self, **changes: object) -> str:
         """Return the URL of this page with changed filters."""
