@@ -25,6 +25,12 @@ def on_failure(task_id: str, **_: Any) -> None:
     record("signal", task_id)
 
 
+@signals.task_postrun.connect  # type: ignore[untyped-decorator]
+def linger(args: Any, **_: Any) -> None:
+    while "linger" in args:
+        time.sleep(0.01)
+
+
 @app.task(name="errback")  # type: ignore[untyped-decorator]
 def errback(request: Any, _error: Exception, _traceback: Any) -> None:
     record("errback", request.id)
@@ -37,6 +43,8 @@ def act(task: Any, action: str = "") -> str:
         time.sleep(0.01)
         if action == "report":
             task.update_state(state="PROGRESS")
+    while action == "gated" and not Path(os.environ["RUNS"]).with_name(task.request.id).exists():
+        time.sleep(0.01)
     if action == "send" and not task.request.delivery_info["redelivered"]:
         app.send_task("other", queue="io", ignore_result=True)
     return "done"

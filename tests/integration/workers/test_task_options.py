@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from celery import Celery, chord
@@ -20,7 +22,7 @@ from tests.support.clusters import everypool, faults
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
-from tests.support.servers.resultstore import unwritable
+from tests.support.servers.resultstore import suspended, unwritable
 
 pytestmark = pytest.mark.live_services()
 LIVE = everypool.LIVE | {"force_acks_late": True}
@@ -88,6 +90,50 @@ def test_a_task_that_waits_for_a_server_at_its_time_limit_is_requeued(
         eventually(lambda: line in workers.log(node), what="the task is requeued")
     assert sent.get(timeout=WAIT_TIMEOUT) == "done"
     assert (set(recorded(workers, sent.id)), workers.cluster.waiting(FAILED)) == ({"run"}, 0)
+
+
+def start_chain(app: Celery, action: str, limit: int) -> Any:
+    """Send two steps with an error callback, and return the last result. The first step does ``action``."""
+    steps = app.signature("act", [action], time_limit=limit) | app.signature("act", immutable=True)
+    return steps.on_error(app.signature("errback")).delay()
+
+
+def limits_reached(workers: Workers, task_id: str) -> int:
+    (node,) = workers.nodes
+    return workers.log(node).count(f"[{task_id}]: Stack at the hard time limit")
+
+
+def assert_only_continued(workers: Workers, last: Any) -> None:
+    (node,) = workers.nodes
+    step = last.parent.id
+    ending = re.compile(rf"\[{step}\] (succeeded|is skipped)|Hard time limit .*\[{step}\]")
+    eventually(
+        lambda: ending.search(workers.log(node).rpartition(f"[{step}]: Stack")[2]), what="the step ends"
+    )
+    assert not re.search(rf"Hard time limit .*\[{step}\]", workers.log(node))
+    assert (last.get(timeout=WAIT_TIMEOUT), last.parent.get(timeout=WAIT_TIMEOUT)) == ("done", "done")
+    assert (set(recorded(workers, step)), workers.cluster.waiting(FAILED)) == ({"run"}, 0)
+
+
+@pytest.mark.gate
+def test_a_chain_goes_on_if_the_store_stalls_for_several_time_limits(
+    workers: Workers, app: Celery, broker: faults.Faults
+) -> None:
+    last = start_chain(app, "gated", limit=4)
+    step = last.parent.id
+    eventually(lambda: (workers.folder / "runs").exists() and recorded(workers, step), what="the step runs")
+    with store_client(broker.operator, retry_for=0) as admin, suspended(admin):
+        (workers.folder / step).touch()
+        eventually(lambda: limits_reached(workers, step) >= 2, what="the redelivery reaches its limit too")
+    assert_only_continued(workers, last)
+
+
+@pytest.mark.gate
+def test_a_hard_time_limit_does_not_fail_a_step_that_has_sent_the_next(workers: Workers, app: Celery) -> None:
+    last = start_chain(app, "linger", limit=2)
+    eventually(lambda: limits_reached(workers, last.parent.id), what="the step reaches its limit")
+    assert_only_continued(workers, last)
+    assert recorded(workers, last.parent.id) == recorded(workers, last.id) == ["run"]
 
 
 @pytest.mark.gate

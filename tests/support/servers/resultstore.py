@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -242,6 +243,17 @@ def unwritable(admin: Any) -> Iterator[None]:
         admin.config_set("save", "")
         obstacle.rmdir()
         admin.save()  # clears the error for the next test
+
+
+@contextlib.contextmanager
+def suspended(admin: Any) -> Iterator[None]:
+    """Suspend the local server of the client ``admin``. Its connections stay open, and get no replies."""
+    pid = admin.info("server")["process_id"]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def error_count(admin: Any, reply: str) -> int:

@@ -348,30 +348,37 @@ class Request(ending.EndingRequest):
         logger.warning("Task %s[%s]: %s", self.name, self.id, detail)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
-        """Fail a task at its hard time limit, unless the cluster's servers have kept it waiting.
+        """Fail a task at its hard time limit, unless `server_waits` has a reason to requeue it.
 
         Also requeue it during a cold shutdown, when Celery would acknowledge it without storing a failure.
         """
         may_requeue = not (soft or self.acknowledged)
-        was_waiting = may_requeue and server_waits.was_waiting(self.id, self.time_start or 0, timeout)
+        reason = self._reason_to_requeue(timeout) if may_requeue else ""
         if not soft:
             probe = pool_probes.probes.get(self.worker_pid)
             lines = probe.read(self.id) if probe else self.stack_at_limit
             stack = stack_text([stacks.described(line) for line in lines]) or "  unknown"
             self._explain(f"Stack at the hard time limit (most recent call last):\n{stack}")
-        if not (was_waiting or (may_requeue and state.should_terminate)):
+        if not (reason or (may_requeue and state.should_terminate)):
             super().on_timeout(soft, timeout)
             return
-        if was_waiting:
+        if reason:
             logger.warning(
-                "Task %s[%s] is requeued: it was waiting for the broker or the result store when it reached"
-                " its hard time limit (%ss); check clusterkit cluster status",
-                *(self.name, self.id, timeout),
+                "Task %s[%s] is requeued: %s when it reached its hard time limit (%ss);"
+                " check clusterkit cluster status",
+                *(self.name, self.id, reason, timeout),
             )
         state.task_ready(self)
         with self.ending() as decided:
             decided.error = TimeLimitExceeded(timeout)
             self.reject(requeue=True)
+
+    def _reason_to_requeue(self, limit: float) -> str:
+        if server_waits.was_waiting(self.id, self.time_start or 0, limit):
+            return "it was waiting for the broker or the result store"
+        if server_waits.is_excused(self.id, self.time_start or 0):
+            return "its function had returned, or the result store had delayed its start,"
+        return ""
 
     def revoked(self) -> bool:
         """Discard the task and return True if it is revoked or has expired.

@@ -182,6 +182,8 @@ def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
             redelivery.clear_flag_if_unstarted(task.app, request)
             if duplicates.skip(task, uuid, request):
                 return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
+            if server_waits.has_waited():  # the function would have only the rest of its time limit
+                server_waits.excuse(uuid)
             redelivery.warn_of_rerun(task.name, uuid, request)
         outcome = run(uuid, args, kwargs, request)
         if not outcome.info:
@@ -196,7 +198,7 @@ def _export_span(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep the soft time limit from interrupting what follows the function.
+    """Keep the time limits from failing a task whose function has returned.
 
     Also stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent.
     """
@@ -212,6 +214,8 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
             request.chord = chord_bodies.guarded(task, request, request.chord)
         if request.chain or request.callbacks:
             failures.check_storable(task, result)
+            if duplicates.will_have_proof(task, request):
+                server_waits.excuse(request.id)  # a failure would call errbacks, but the workflow goes on
         return result
 
     return call

@@ -12,6 +12,7 @@ from celery.utils.log import get_logger
 from kombu.serialization import dumps, loads, prepare_accept_content
 from kombu.utils.encoding import str_to_bytes
 
+from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config.task_keys import UNIQUE, is_unique
 from clusterkit.runtime.core.store import backend, leases
 
@@ -73,4 +74,5 @@ def _share(task: Any, lease: leases.Lease, result: Any) -> None:
             f" bytes (the limit is {_MAX_RESULT:,}). Make the task return a smaller result"
         )
     if store := backend.store_of(task.app):
-        leases.share(store.fail_fast_client, lease, encoded)
+        with server_waits.request():
+            leases.share(store.fail_fast_client, lease, encoded)

@@ -43,6 +43,12 @@ def skip(task: Any, task_id: str, request: dict[str, Any]) -> bool:
     return True
 
 
+def will_have_proof(task: Any, request: Context) -> bool:
+    """Return whether `skip` will skip a redelivery once this run has sent its next steps and succeeded."""
+    is_stored = isinstance(task.backend, results.Backend) and not internals.ignores_result(task, request)
+    return bool(is_stored and task.trail and request.get(SENT) is not None)
+
+
 def _finish_from_store(task: Any, request: Context) -> bool:
     backend = task.backend
     if not isinstance(backend, results.Backend):

@@ -18,6 +18,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.store_keys import REQUEUED
+from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.connection import store_client
@@ -70,7 +71,7 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
     if not earlier or not (store := backend.store_of(app)):
         return
     try:
-        with store.fail_fast_client.pipeline(transaction=False) as commands:
+        with server_waits.request(), store.fail_fast_client.pipeline(transaction=False) as commands:
             commands.lrange(_key(request), 0, -1)
             commands.delete(_key(request))
             recorded, _ = commands.execute()
