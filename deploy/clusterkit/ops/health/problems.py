@@ -279,6 +279,7 @@ def of_pauses(cluster: Cluster, nodes: tuple[NodeStatus, ...], paused: Collectio
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Finding]:
     """Return a problem for each service that is not running. Ignore old services that are being replaced."""
+    unpaired = _stopped_for_another(services)  # `of_handovers` reports these
     return [
         Finding(
             f"service {service.name} on {service.host}: {service.state}",
@@ -286,8 +287,19 @@ def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[F
             in_app=service.name.startswith(APP_SERVICES),
         )
         for service in services
-        if service.state not in {"running", RETIRING}
+        if service.state not in {"running", RETIRING} and service not in unpaired
     ]
+
+
+def _node_of(service: ServiceStatus) -> str:
+    return logical(f"{service.name.removeprefix('worker-')}@{service.host}")
+
+
+def _stopped_for_another(services: tuple[ServiceStatus, ...]) -> list[ServiceStatus]:
+    """Return the stopped worker services whose node runs as another instance, as `stop_first` leaves them."""
+    workers = [service for service in services if service.name.startswith("worker-")]
+    running = {_node_of(service) for service in workers if service.state == "running"}
+    return [service for service in workers if service.state == "stopped" and _node_of(service) in running]
 
 
 def _service_advice(cluster: Cluster, service: ServiceStatus) -> str:
@@ -314,17 +326,22 @@ def of_edited(cluster: Cluster, edited: Mapping[tuple[str, str], list[str]]) -> 
 
 
 def of_handovers(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Finding]:
-    """Return a problem for each worker node that an interrupted deployment has left running twice."""
+    """Return a problem for each worker node that an interrupted deployment has left with two instances."""
     running = Counter(
-        logical(f"{service.name.removeprefix('worker-')}@{service.host}")
+        _node_of(service)
         for service in services
         if service.name.startswith("worker-") and service.state == "running"
     )
-    twice = [name for name, count in running.items() if count > 1]
-    if not twice or lock.holder(cluster):
-        return []
-    what = f"an interrupted deployment left old and new workers running side by side: {list_names(twice)}"
-    return [Finding(what, f"run that deployment again, or `{up(cluster)}`")]
+    left = {
+        "old and new workers running side by side": [name for name, count in running.items() if count > 1],
+        "the replacement of these workers unfinished": [*map(_node_of, _stopped_for_another(services))],
+    }
+    advice = f"run that deployment again, or `{up(cluster)}`"
+    return [
+        Finding(f"an interrupted deployment left {what}: {list_names(nodes)}", advice)
+        for what, nodes in left.items()
+        if nodes and not lock.holder(cluster)
+    ]
 
 
 def of_clocks(clocks: dict[str, int]) -> list[Finding]:

@@ -127,6 +127,17 @@ def test_ignores_retiring_service_and_advises_preflight_for_unreachable_host(
     ]
 
 
+def test_does_not_advise_starting_an_old_node_whose_replacement_runs(cluster: Cluster) -> None:
+    states = {"worker-cpu": "stopped", "worker-cpu.b": "running", "worker-io": "stopped"}
+    services = tuple(service(name, state) for name, state in states.items())
+    (stopped,), (handover,) = (
+        problems.of_services(cluster, services),
+        problems.of_handovers(cluster, services),
+    )
+    assert stopped.what == "service worker-io on h1: stopped"
+    assert handover.what.endswith("left the replacement of these workers unfinished: cpu@h1")
+
+
 def test_names_each_unresponsive_worker_service_once(cluster: Cluster) -> None:
     missing = {"default": ["io@h1", "io@h2"], "cpu": ["cpu@h2"]}
     assert problems.probe_advice(cluster, Probes({}, missing)) == (

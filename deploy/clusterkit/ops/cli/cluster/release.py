@@ -55,7 +55,8 @@ def release(
 
     The other hosts follow in batches. Old worker nodes keep running until the new ones are ready. Running
     tasks finish on the release they started on. If the new release fails, hangs or is much slower on a task,
-    all hosts return to the old release, and the exit code is 8. Ctrl-C also withdraws the new release.
+    all hosts return to the old release, and the exit code is 8. Ctrl-C also withdraws the new release,
+    unless it is not compared with the old one (as with `stop_first`): then run the command again to finish.
 
     \b
     Examples:

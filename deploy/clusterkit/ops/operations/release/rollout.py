@@ -588,7 +588,7 @@ class Rollout:
         except playbook.PlaybookInterruptedError as error:
             if watch and error.plays <= len(order):
                 raise self._interrupt(watch, order[: error.plays], known) from None
-            raise
+            raise (error if watch else self._not_withdrawn(entry) or error) from None
         self._switched = [host for batch in order for host in batch]
         if watch:
             self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
@@ -697,6 +697,16 @@ class Rollout:
         state, repair = self._return([host for batch in begun for host in batch], known, failed=False)
         lines = [f"release {self.ready.built.id} was interrupted", *watch.remarks(), state]
         return InterruptedByUserError("\n".join(lines), next_step=repair)
+
+    def _not_withdrawn(self, entry: ReleaseEntry | None) -> InterruptedByUserError | None:
+        """Return the error for Ctrl-C in a release that is not compared, or None for another deployment."""
+        if not (entry and self._is_new_code(entry.id)):
+            return None
+        return InterruptedByUserError(
+            f"release {entry.id} was interrupted. It is not withdrawn, because it was not compared:"
+            f" {self._why_not_compared}. Worker nodes may be stopped, or run either release",
+            next_step=f"run the command again to finish, or {self.cluster.command('cluster rollback')}",
+        )
 
     def _return(
         self, hosts: Sequence[str], known: Tasks, staying: Sequence[str] = (), *, failed: bool = True

@@ -34,6 +34,7 @@ def names(cluster: Cluster) -> list[str]:
 def note(nodes: Iterable[str]) -> str:
     """Return what it costs that the ``nodes`` stop first."""
     return (
-        f"the old node stops first for {', '.join(nodes)}: each host waits for its running tasks and takes no"
-        " new ones, and the canary check cannot compare these nodes (`stop_first`)"
+        f"the old node stops first for {', '.join(nodes)}: on each host, all of these nodes take no tasks"
+        " until the last of them has finished its running tasks, and the canary check cannot compare them"
+        " (`stop_first`)"
     )

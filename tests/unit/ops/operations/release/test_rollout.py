@@ -430,6 +430,18 @@ def test_warns_of_failures_that_the_comparison_did_not_see(
     assert "run clusterkit failed retry --dead --since " in dead
 
 
+def test_ctrl_c_says_that_it_leaves_a_release_that_is_not_compared(start: Start) -> None:
+    step, hosts = start(A, A)
+    nodes = tuple(node.model_copy(update={"stop_first": True}) for node in CLUSTER.worker_nodes)
+    step.cluster = CLUSTER.model_copy(update={"worker_nodes": nodes})
+    hosts.interrupted = 1
+    with pytest.raises(InterruptedByUserError, match=r"not withdrawn, because .* stops first") as interrupted:
+        step.activate((("h1",),), step.new_entry())
+    assert "cluster rollback" in interrupted.value.next_step
+    assert hosts.calls == ["rollout new: worker"]
+    assert step.record.unfinished
+
+
 def test_ctrl_c_does_not_undo_a_rollback(start: Start) -> None:
     step, hosts = start(A, A, "rollback")
     hosts.interrupted = 1
