@@ -307,7 +307,7 @@ def test_page_command_and_status_count_a_delayed_task(
     viewer: httpx.Client, cluster: LocalCluster, app: Celery
 ) -> None:
     def delayed() -> int:
-        return int(viewer.get("queues", params={"format": "json"}).json().get("delayed", 0))
+        return int(viewer.get("queues", params={"format": "json"}).json().get("delayed") or 0)
 
     app.send_task("tasks.probes.echo", countdown=2**25 + 2**24)  # it stays in one delay queue for a year
     try:

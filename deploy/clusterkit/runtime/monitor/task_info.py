@@ -51,7 +51,7 @@ _UNMATCHED: Final = (
 )
 _DOUBTS: Final = {
     Doubt.GAP: "the history has a gap",
-    Doubt.GONE: "it has left its queue or its node without an event, as in a purge",
+    Doubt.GONE: "its queue was reported empty, as after a purge, or its node idle",
     Doubt.SILENT: "its node has stopped reporting. The node may be dead, blocked or cut off",
 }
 

@@ -51,11 +51,12 @@ class Monitor:
     store: Redis
     path: Path
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
-    empty: list[str] = field(default_factory=list)
+    counts: list[dict[str, int]] = field(default_factory=list)
+    """The broker's answer at each of the next looks."""
     dropped: deque[str] = field(default_factory=deque)
 
     def backlog(self) -> dict[str, int]:
-        return dict.fromkeys(self.empty, 0)
+        return self.counts.pop(0) if self.counts else {}
 
     def record(self, *events: Event, gap: float = 0) -> None:
         own = [each | {"uuid": each["uuid"] or self.id} for each in events]
@@ -83,7 +84,9 @@ class Monitor:
             reviewer = review.Review(history, writer)
             with writer.database as database:
                 database.execute("UPDATE progress SET until = ?", (time.time() - lag,))
-            reviewer.run(self)
+            for _ in range(len(self.counts) or 1):
+                reviewer._next_queues = 0
+                reviewer.run(self)
             with writer.database as database:
                 database.execute("UPDATE progress SET until = ?", (time.time(),))
         ((view, task),) = [
@@ -167,12 +170,44 @@ def test_a_task_is_in_the_one_view_that_its_badge_names(
 ) -> None:
     monitor.record(*events, gap=NOW - 100 if "gap" in then else 0)
     monitor.report(started=NOW - 100 if "restart" in then else 1, busy=0 if "idle" in then else 1)
-    monitor.empty = {"purge": ["default"], "none-delayed": [review.DELAYED]}.get(then.partition(" ")[0], [])
+    if empty := {"purge": "default", "none-delayed": review.DELAYED}.get(then.partition(" ")[0]):
+        monitor.counts = [{empty: 0}] * 2
     if "revoke" in then:
         revokes.add(revokes.entries([monitor.id]), monitor.store)
     if (state := then.rpartition(" ")[2]).isupper():
         monitor.store_result(OSError() if state == "FAILURE" else 3, state, **{SENT: NOW - 200})
     assert monitor.reviewed() == (view, label)
+
+
+@pytest.mark.parametrize(
+    ("events", "queue", "view"),
+    [
+        (WAITING, "default", "WAITING"),
+        (DELAYED, review.DELAYED, "DELAYED"),
+        (RETRYING, review.DELAYED, "RETRY"),
+    ],
+)
+class TestCountsOfARecoveringBroker:
+    """A queue may report no count, or a wrong one, after a restart or a leader change."""
+
+    def test_a_single_zero_is_no_purge(
+        self, monitor: Monitor, events: list[Event], queue: str, view: str
+    ) -> None:
+        monitor.record(*events)
+        monitor.counts = [{queue: 0}, {}, {queue: 0}]
+        assert monitor.reviewed() == (view, view)
+
+    def test_only_a_count_with_room_for_the_task_lifts_the_doubt(
+        self, monitor: Monitor, events: list[Event], queue: str, view: str
+    ) -> None:
+        monitor.record(*events)
+        monitor.counts = [{queue: 0}] * 2
+        assert monitor.reviewed() == ("UNKNOWN", "UNKNOWN")
+        monitor.record(*(each | {"uuid": "another"} for each in events))
+        monitor.counts = [{queue: 1}]
+        assert monitor.reviewed() == ("UNKNOWN", "UNKNOWN")
+        monitor.counts = [{queue: 2}]
+        assert monitor.reviewed() == (view, view)
 
 
 def test_the_task_of_a_silent_node_is_unknown_until_the_node_reports_again(monitor: Monitor) -> None:

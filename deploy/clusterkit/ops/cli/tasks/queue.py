@@ -43,7 +43,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
     for queue in overview["queues"]:
         table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
-    stdout.print(table, f"delayed tasks of all queues: {overview['delayed']:,}")
+    stdout.print(table, f"delayed tasks of all queues: {shown('delayed', overview['delayed'])}")
     for note in (
         "rates are averages of the last minute",
         *overview["problems"],

@@ -79,7 +79,8 @@ class HomePage(Page):
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
             overview = self.site.cached(self.site.queues)
             queues = overview["queues"]
-            counts["delayed"] = overview["delayed"]
+            if overview["delayed"] is not None:
+                counts["delayed"] = overview["delayed"]
             if all(queue["ready"] is not None for queue in queues):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
             remarks |= {

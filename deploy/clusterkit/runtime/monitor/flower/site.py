@@ -178,7 +178,7 @@ class Site:
             }
             if len(ready) == len(listed["queues"]):
                 ready[""] = sum(ready.values())
-            return ready | {DELAYED: listed["delayed"]}
+            return ready if listed["delayed"] is None else ready | {DELAYED: listed["delayed"]}
         return {}
 
     def reports(self) -> dict[str, counters.Report]:

@@ -246,9 +246,8 @@ class TasksPage(TaskView):
             overview = self.site.cached(self.site.queues)
         except (ClusterkitError, RedisError):
             return None
-        if is_delayed:
-            return int(overview["delayed"])
-        counts = [listed["ready"] for listed in overview["queues"] if queue in {"", listed["name"]}]
+        ready = [listed["ready"] for listed in overview["queues"] if queue in {"", listed["name"]}]
+        counts = [overview["delayed"]] if is_delayed else ready
         return sum(counts) if counts and None not in counts else None
 
     def _pressed(self, button: str, checkbox: str) -> list[str]:

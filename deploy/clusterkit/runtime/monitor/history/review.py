@@ -7,6 +7,7 @@ monitor was down. Whatever it concludes, the task's next event replaces.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from typing import TYPE_CHECKING, Final, Protocol
 
 from clusterkit.runtime.contract import counters
@@ -57,6 +58,8 @@ class Review:
         #: The time until which all events were recorded at the previous review.
         self._until = history.coverage().until
         self._next_queues = 0.0
+        #: The queues that were empty at the previous look.
+        self._empty: set[str] = set()
         self._reporting: set[str] = set()
         #: The revokes and ignored tasks of the previous review, as an id and a time.
         self._seen: set[tuple[str, float]] = set()
@@ -71,7 +74,7 @@ class Review:
         if gap := max((gap.until for gap in self._history.gaps() if gap.until <= until), default=0):
             doubtful = self._history.stale(UNFINISHED, before=gap, limit=_MOST)
             self._revise((task.id for task in doubtful), lambda task: task.note_gap(gap))
-        backlog = {}
+        backlog = None
         if time.monotonic() > self._next_queues:
             self._next_queues = time.monotonic() + _QUEUES_INTERVAL
             backlog = cluster.backlog()
@@ -80,8 +83,9 @@ class Review:
         if until < time.time() - MAX_LAG:  # the events that explain the cluster's state are yet to come
             return
         self._of_nodes(until - counters.INTERVAL)
-        if empty := [queue for queue, ready in backlog.items() if queue and not ready]:
-            self._of_queues(empty, until - MAX_LAG)
+        if backlog is not None:
+            self._of_empty_queues(backlog, until - MAX_LAG)
+            self._of_filled_queues(backlog, until - MAX_LAG)
 
     def _of_store(self, since: float) -> None:
         """Look up each new revoke, and each task that may have stored its own state before `Ignore`."""
@@ -124,8 +128,10 @@ class Review:
         self._revise(ids, judge)
         self._reporting = set(reports)
 
-    def _of_queues(self, empty: list[str], before: float) -> None:
+    def _of_empty_queues(self, backlog: dict[str, int], before: float) -> None:
         """Doubt the tasks that should be waiting in an empty queue. A purge sends no event."""
+        previous, self._empty = self._empty, {queue for queue, ready in backlog.items() if not ready}
+        empty = (previous & self._empty) - {""}  # a single count may be from a queue that is recovering
         # No message has the id of a replaced task until the last step of its replacement is sent.
         waiting = self._history.stale(IN_BROKER - {State.REPLACED}, before=before, queues=empty, limit=_MOST)
         ids = [task.id for task in waiting]
@@ -133,6 +139,23 @@ class Review:
             delayed = self._history.search(Filter(state=view, until=before), _MOST)
             ids += [task.id for task in delayed if task.is_delayed]
         self._revise(ids, lambda task: setattr(task, "doubt", Doubt.GONE))
+
+    def _of_filled_queues(self, backlog: dict[str, int], before: float) -> None:
+        """Lift the doubt of a queue's missing tasks if the broker has enough messages for them after all."""
+        if not any(backlog.values()):
+            return
+        missing: dict[str, list[str]] = defaultdict(list)
+        for task in self._history.search(Filter(state="UNKNOWN"), _MOST):
+            if task.doubt is Doubt.GONE and task.reported in IN_BROKER:
+                missing[DELAYED if task.is_delayed else task.queue].append(task.id)
+        for queue in missing.keys() & backlog.keys() - {""}:
+            if queue == DELAYED:
+                others = [Filter(state="DELAYED"), Filter(state="RETRY")]
+            else:  # the count is a few seconds old, so it includes tasks that have started since
+                others = [Filter(queue=queue, state="WAITING"), Filter(queue=queue, since=before)]
+            spare = backlog[queue] - sum(self._history.count(each, backlog[queue]) for each in others)
+            if spare >= len(missing[queue]):
+                self._revise(missing[queue], lambda task: setattr(task, "doubt", Doubt.NONE))
 
     def _revise(self, ids: Iterable[str], change: Callable[[Task], None]) -> None:
         """Apply ``change`` to each task, and then what the result store knows of it."""

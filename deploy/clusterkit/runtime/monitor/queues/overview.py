@@ -32,7 +32,8 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     """Return ``queues`` (docs/reference/pages.md), their ``problems`` and the number of ``delayed`` tasks.
 
     ``get`` requests a path of RabbitMQ's HTTP API. Its errors, and those of ``store``, propagate. Delayed
-    tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue.
+    tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue. A number
+    is None while the broker has no statistics for it, as after a restart or a leader change.
     """
     minute = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5"
     items = {
@@ -49,6 +50,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     problems = [(name, f"queue {name} is not declared") for name in names if name not in queues]
     problems += [(problem.name, problem.what) for problem in found if not problem.is_remark]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
+    delayed = [item.get("messages") for name, item in items.items() if name.startswith(DELAY_PREFIX)]
     return {
         "queues": [
             {"name": name, "paused": asdict(paused[name]) if name in paused else None}
@@ -57,9 +59,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
             for name in names
         ],
         "problems": [what for _, what in problems],
-        "delayed": sum(
-            item.get("messages", 0) for name, item in items.items() if name.startswith(DELAY_PREFIX)
-        ),
+        "delayed": sum(delayed) if items and None not in delayed else None,
     }
 
 

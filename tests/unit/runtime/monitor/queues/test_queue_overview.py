@@ -64,6 +64,23 @@ def test_a_queue_without_statistics_is_unknown_instead_of_empty(store: Store) ->
     assert (new["ready"], new["problem"], missing["problem"]) == (None, "", "is not declared")
 
 
+@pytest.mark.parametrize(
+    ("levels", "delayed"),
+    [
+        ([{"messages": 2}, {"messages": 1}], 3),
+        ([{"messages": 0}], 0),
+        ([{"messages": 0}, {}], None),
+        ([], None),
+    ],
+)
+def test_the_number_of_delayed_tasks_needs_the_statistics_of_each_delay_queue(
+    store: Store, levels: list[dict[str, int]], delayed: int | None
+) -> None:
+    items = [{"name": f"celery_delayed_{level}", **item} for level, item in enumerate(levels)]
+    flower = store_client(store.file("flower"), retry_for=0)
+    assert overview.read(lambda _: items, flower, [], "/")["delayed"] == delayed
+
+
 def test_adds_up_running_and_deferred_tasks(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     counted, now = counters.Counters(), time.monotonic()
     for queue, seconds in (("io", 30), ("io", 600), ("io", 600), ("cpu", 600)):
