@@ -45,7 +45,7 @@ def around(history: History, store: Redis, task: Task) -> list[Step]:
     steps = []
     for index, link in enumerate(links):
         if link.kind == "task":
-            (member,) = _members(store, [history.task(link.id) or _unsent(link)])
+            (member,) = _members(history, store, [history.task(link.id) or _unsent(link)])
             steps.append(cast("Step", member | {"kind": "task", "has_task": link.id == task.id}))
         else:
             last_step = links[index - 1] if index and link.position is not None else None
@@ -69,8 +69,8 @@ def _unsent(link: Link) -> Task:
     return Task(link.id, link.name, stored=State.PENDING)
 
 
-def _members(store: Redis, tasks: Sequence[Task]) -> list[Member]:
-    results.refresh(store, tasks)
+def _members(history: History, store: Redis, tasks: Sequence[Task]) -> list[Member]:
+    results.refresh(store, tasks, history.gaps())
     return [
         {"id": task.id, "name": task.name, "state": task.state, "error": task.current_error} for task in tasks
     ]
@@ -85,7 +85,7 @@ def _group(history: History, store: Redis, link: Link, last_step: Link | None, *
     if last_step and not ((known := history.task(last_step.id)) and known.links):
         tasks.append(known or _unsent(last_step))  # the member is a chain, which has not got this far
         positions.add(link.position)
-    members = _members(store, tasks)
+    members = _members(history, store, tasks)
     members.sort(key=lambda member: (member["state"] not in _FAILED, member["state"] == State.SUCCESS))
     counts = Counter(State(member["state"]) for member in members) + counts
     size = link.size

@@ -30,7 +30,7 @@ from clusterkit.runtime.contract.task_listing import Description
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import task_info
-from clusterkit.runtime.monitor.history import review
+from clusterkit.runtime.monitor.history import results, review
 from clusterkit.runtime.monitor.history.queries import Filter, History
 from clusterkit.runtime.monitor.history.tasks import VIEWS
 from clusterkit.runtime.monitor.history.writer import Event, Writer
@@ -255,6 +255,41 @@ def test_a_reused_id_does_not_show_the_old_outcome(monitor: Monitor) -> None:
     task_events.record(monitor.path, announced=[event("sent", monitor.id, published=NOW)])
     assert monitor.reviewed() == ("WAITING", "WAITING")
     assert (monitor.describe()["result"], monitor.describe()["action"]) == (None, "revoke")
+
+
+FAILED = task_events.run("", NOW - 200, error="OSError()")
+
+
+@pytest.mark.parametrize(
+    ("events", "stored", "state"),
+    [
+        (FAILED, "SUCCESS", "SUCCESS"),
+        ([*STARTED, SUCCEEDED], "FAILURE", "FAILURE"),
+        (FAILED, "RETRY", "PENDING"),
+    ],
+)
+def test_a_task_that_was_sent_again_in_a_gap_has_one_state(
+    monitor: Monitor, events: list[Event], stored: str, state: str
+) -> None:
+    monitor.record(*events, gap=NOW - 100)
+    monitor.store_result(3 if stored == "SUCCESS" else KeyError(), stored, **{SENT: NOW - 100.5})
+    history = History(monitor.path)
+    tasks = history.search(Filter())
+    results.refresh(monitor.store, tasks, history.gaps())
+    row = task_info.listed(tasks[0])
+    assert (row["state"], row["result"], monitor.describe()["state"]) == (state, "", state)
+    monitor.reviewed()
+    view = "UNKNOWN" if state == "PENDING" else state
+    assert monitor.reviewed() == (view, view)
+
+
+@pytest.mark.parametrize("has_result", [True, False])
+def test_only_a_result_confirms_an_outcome_from_before_a_gap(monitor: Monitor, *, has_result: bool) -> None:
+    monitor.record(*FAILED, gap=NOW - 100)
+    if has_result:
+        monitor.store_result(OSError(), "FAILURE", **{SENT: NOW - 200})
+    assert monitor.reviewed() == ("FAILURE", "FAILURE")
+    assert any("sent again" in note for note in monitor.describe()["notes"]) is not has_result
 
 
 #: Holds the task `hold`.

@@ -199,9 +199,9 @@ class TasksPage(TaskView):
         ]
         warnings = [gap.warning for gap in gaps]
         try:
-            results.refresh(self.site.store, tasks)
+            results.refresh(self.site.store, tasks, HISTORY.gaps())
         except RedisError:
-            warnings.append("The result store does not answer, so a revoked task may be shown as waiting.")
+            warnings.append("The result store does not answer, so a task may be shown in an earlier state.")
         coverage = HISTORY.coverage()
         complete_since = coverage.complete_since(wanted.state)
         reaches_back = not has_more or any(task.updated <= complete_since for task in tasks)

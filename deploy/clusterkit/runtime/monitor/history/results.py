@@ -6,7 +6,7 @@ import contextlib
 import json
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 from celery import states
@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 
     from redis import Redis
 
-    from clusterkit.runtime.contract.task_listing import Progress
+    from clusterkit.runtime.contract.task_listing import Gap, Progress
     from clusterkit.runtime.monitor.history.tasks import Task
+
+#: Results per request. Each may be large until it is parsed.
+_STEP: Final = 50
 
 
 @dataclass(slots=True)
@@ -69,7 +72,12 @@ class Result:
         task.revoked = 0 if self.ran_when_revoked and not task.attempts else self.revoked
         if not self.is_current(task):
             return
-        if task.reported in FINAL - {State.IGNORED} and (self.sent or 0) <= (task.sent or self.sent or 0):
+        known = max(filter(None, (task.sent, *(attempt.sent for attempt in task.attempts))), default=0)
+        if self.sent and known and self.sent > known:  # the history has missed a message
+            task.result = task.traceback = ""
+            if task.reported in FINAL and self.status not in states.READY_STATES:
+                task.resent = self.sent
+        elif task.reported in FINAL - {State.IGNORED}:
             return  # the events have this outcome
         task.stored = self.status
         task.name = task.name or self.name
@@ -78,6 +86,11 @@ class Result:
 
 def read(store: Redis, ids: Sequence[str]) -> list[Result]:
     """Return a `Result` for each id. Raise `RedisError` if the store does not answer."""
+    steps = (ids[start : start + _STEP] for start in range(0, len(ids), _STEP))
+    return [result for step in steps for result in _read(store, step)]
+
+
+def _read(store: Redis, ids: Sequence[str]) -> list[Result]:
     with store.pipeline(transaction=False) as pipe:
         for task_id in ids:
             settled.result(pipe, task_id)
@@ -94,10 +107,13 @@ def read(store: Redis, ids: Sequence[str]) -> list[Result]:
     return results
 
 
-def refresh(store: Redis, tasks: Sequence[Task]) -> None:
-    """Update the ``tasks`` whose outcome the history lacks. A finished task's result may be large."""
-    unfinished = [task for task in tasks if task.state not in states.READY_STATES]
-    for task, result in zip(unfinished, read(store, [task.id for task in unfinished]), strict=True):
+def refresh(store: Redis, tasks: Sequence[Task], gaps: Sequence[Gap]) -> None:
+    """Update the ``tasks`` whose outcome the history lacks, or may have missed in one of its ``gaps``."""
+    complete_since = max((gap.until for gap in gaps), default=0)
+    unsure = [
+        task for task in tasks if task.state not in states.READY_STATES or task.updated < complete_since
+    ]
+    for task, result in zip(unsure, read(store, [task.id for task in unsure]), strict=True):
         result.update(task)
 
 

@@ -34,6 +34,8 @@ DELAYED: Final = "*"
 _QUEUES_INTERVAL: Final = 15
 #: Tasks per transaction, and the most that one review takes from a backlog. The recorder waits meanwhile.
 _STEP, _MOST = 500, 5_000
+#: The failed tasks that are looked up after a gap, one step in each review.
+_MOST_FAILURES: Final = 100_000
 
 
 class Cluster(Protocol):
@@ -61,6 +63,9 @@ class Review:
         #: The queues that were empty at the previous look.
         self._empty: set[str] = set()
         self._reporting: set[str] = set()
+        #: The end of the last gap, and the finished tasks before it that are yet to be looked up.
+        self._gap = 0.0
+        self._finished: list[str] = []
         #: The revokes and ignored tasks of the previous review, as an id and a time.
         self._seen: set[tuple[str, float]] = set()
 
@@ -72,8 +77,7 @@ class Review:
         self._until = until
         self._revise((cluster.dropped.popleft() for _ in range(min(len(cluster.dropped), _MOST))), _discard)
         if gap := max((gap.until for gap in self._history.gaps() if gap.until <= until), default=0):
-            doubtful = self._history.stale(UNFINISHED, before=gap, limit=_MOST)
-            self._revise((task.id for task in doubtful), lambda task: task.note_gap(gap))
+            self._of_gap(gap)
         backlog = None
         if time.monotonic() > self._next_queues:
             self._next_queues = time.monotonic() + _QUEUES_INTERVAL
@@ -95,6 +99,17 @@ class Review:
         known: set[str] = set()  # a revoke can arrive before the task's first event
         self._revise((task_id for task_id, _ in recent - self._seen), lambda task: known.add(task.id))
         self._seen = {entry for entry in recent if entry in self._seen or entry[0] in known}
+
+    def _of_gap(self, until: float) -> None:
+        """Doubt the unfinished tasks, and look up the finished ones, which may have been sent again."""
+        if until > self._gap and not self._finished:
+            successes = self._history.search(Filter(state="SUCCESS", until=until), _MOST)
+            failures = self._history.stale({State.FAILURE}, before=until, limit=_MOST_FAILURES)
+            self._finished = [task.id for task in reversed(successes)] + [task.id for task in failures]
+            self._gap = until
+        doubtful = [task.id for task in self._history.stale(UNFINISHED, before=until, limit=_MOST)]
+        self._revise(doubtful + self._finished[-_STEP:], lambda task: task.note_gap(until))
+        del self._finished[-_STEP:]
 
     def _of_nodes(self, before: float) -> None:
         """End the attempts of each node that has restarted, and doubt those of a node without a report."""
