@@ -51,13 +51,14 @@ def flower_fields(task: Task) -> dict[str, object]:
     is_described = task.sent or fields["received"]  # unlike a step that was never sent
     root_id = task.root_id or (task.id if is_described else "")
     return fields | {
-        **{name: getattr(task, name) or None for name in ("name", "args", "kwargs", "result", "traceback")},
+        **{name: getattr(task, name) or None for name in ("name", "args", "kwargs", "traceback")},
         **dict.fromkeys(("root", "root_id"), root_id or None),
         **dict.fromkeys(("parent", "parent_id"), task.parent_id or None),
         **dict.fromkeys(("client", "clock", "exchange")),  # not recorded
         "uuid": task.id,
         "state": task.state,
         "uncertain": task.state in VIEWS[State.UNKNOWN],
+        "result": task.current_result or None,
         "sent": task.sent,
         "timestamp": task.updated,
         "eta": iso_time(task.due),

@@ -137,6 +137,11 @@ class Task:
         """The latest error, unless the task has since succeeded or been sent again."""
         return "" if self.state is State.SUCCESS or self.state is State.PENDING else self.error
 
+    @property
+    def current_result(self) -> str:
+        """The latest result, unless the id has since been used again."""
+        return self.result if self.state is State.SUCCESS else ""
+
     def note_gap(self, until: float) -> None:
         """Doubt the task if it may have moved on in a gap that ended at the time ``until``."""
         if not self.doubt and max(self.updated, self.due or 0) < until and self.reported in UNFINISHED:

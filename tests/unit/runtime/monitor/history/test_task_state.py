@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from clusterkit.runtime.contract.attempts import Attempt, State
+from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.history import events, results
 from clusterkit.runtime.monitor.history.results import Result
 from clusterkit.runtime.monitor.history.tasks import VIEWS, Doubt, Task
@@ -95,6 +96,13 @@ def test_a_reused_id_waits_until_its_new_message_is_received() -> None:
     task = told(ran("succeeded"), "sent", 20, published=20, is_trusted=False, name="forged", args="forged")
     assert (task.state, task.name, task.args) == (State.PENDING, "pay", "(1,)")
     assert told(task, "failed", 21, published=20).state is State.FAILURE
+
+
+@pytest.mark.parametrize("kind", ["sent", "started", "failed", "revoked"])
+def test_a_reused_id_is_not_listed_with_its_old_result(kind: str) -> None:
+    task = ran("succeeded", result="'ok'")
+    assert task_info.listed(task)["result"] == "'ok'"
+    assert task_info.listed(told(task, kind, 20, published=20))["result"] == ""
 
 
 def test_a_reused_id_is_running_while_its_first_message_runs() -> None:
