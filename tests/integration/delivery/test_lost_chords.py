@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,9 +23,11 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from tests.support.clusters import livecluster
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import eventually
+from tests.support.servers import sharedbroker
 
 pytestmark = pytest.mark.live_services()
 
@@ -36,7 +39,7 @@ CELLS = {
     if fails or step != "stored"
 }
 #: After these losses, the task runs again.
-REDELIVERED = ("process", "node", "broker")
+REDELIVERED = ("process", "node", "broker", "connection")
 LOSSES = (*REDELIVERED, "expiry", "revoke", "terminate", "dead letter", "purge", "leaked timeout")
 GATE = ("prefork", "expiry", "json")
 CASES = [(pool, loss, "json") for pool in ("prefork", "gevent") for loss in LOSSES]
@@ -44,6 +47,28 @@ CASES.remove(("gevent", "process", "json"))  # the node is the process
 CASES.append(("prefork", "node", "pickle"))
 #: Seconds in which every header task must start, if it has `expires`.
 EXPIRES = 10
+CUT_OFF = "Connection to broker lost"
+
+
+@pytest.fixture(scope="module")
+def with_own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveCluster]:
+    """A cluster whose RabbitMQ may be killed."""
+    with (
+        sharedbroker.private(tmp_path_factory.mktemp("broker")) as broker,
+        livecluster.running(tmp_path_factory.mktemp("live"), broker) as cluster,
+    ):
+        cluster.start()
+        yield cluster
+
+
+def disconnect(cluster: LiveCluster, workers: Workers, node: str) -> None:
+    """Close the connections of ``node``. RabbitMQ's API lists a new connection only after a while."""
+
+    def is_cut_off() -> bool:
+        cluster.shared.api.request("DELETE", f"connections/username/{cluster.name}.worker")
+        return CUT_OFF in workers.log(node)
+
+    eventually(is_cut_off, what="the worker loses its connection", every=2)
 
 
 def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) -> None:
@@ -54,12 +79,10 @@ def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) 
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
     elif loss == "broker":
-
-        def is_cut_off() -> bool:  # RabbitMQ's API lists a new connection after a while
-            cluster.shared.api.request("DELETE", f"connections/username/{cluster.name}.worker")
-            return "Connection to broker lost" in workers.log(node)
-
-        eventually(is_cut_off, what="the worker loses its connection", every=2)
+        with cluster.shared.killed():
+            eventually(lambda: CUT_OFF in workers.log(node), what="the worker loses its connection")
+    elif loss == "connection":
+        disconnect(cluster, workers, node)
     elif loss == "terminate":
         app.control.revoke(ids, terminate=True)
     elif loss != "leaked timeout":
@@ -82,8 +105,10 @@ def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) 
     [pytest.param(*case, marks=pytest.mark.gate if case == GATE else ()) for case in CASES],
 )
 def test_the_body_or_the_error_callback_runs_but_never_both(
-    cluster: LiveCluster, pool: str, loss: str, serializer: str, tmp_path: Path
+    pool: str, loss: str, serializer: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
+    cluster: LiveCluster = request.getfixturevalue("with_own_broker" if loss == "broker" else "cluster")
+
     def lines(kind: str) -> list[list[str]]:
         rows = (line.split(" ", 2) for line in (tmp_path / "runs").read_text().splitlines())
         return [row[1:] for row in rows if row[0] == kind]

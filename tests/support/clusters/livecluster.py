@@ -139,10 +139,15 @@ class LiveCluster(LocalCluster):
 
 
 @contextlib.contextmanager
-def running(folder: Path, **settings: Any) -> Iterator[LiveCluster]:
-    """Provide a cluster with the inventory keys ``settings``. Its inventory is written below ``folder``."""
+def running(
+    folder: Path, shared: sharedbroker.SharedBroker | None = None, **settings: Any
+) -> Iterator[LiveCluster]:
+    """Provide a cluster with the inventory keys ``settings``. Its inventory is written below ``folder``.
+
+    ``shared`` is its broker; by default, that of the test run.
+    """
     name = f"live{uuid.uuid4().hex[:8]}"
-    cluster = LiveCluster(name, folder / name)
+    cluster = LiveCluster(name, folder / name, shared=shared or sharedbroker.SharedBroker())
     cluster.settings(**settings)
     shutil.copy(ROOT / "deploy/clusters/local/hosts.yml", cluster.directory)
     model = cluster.model

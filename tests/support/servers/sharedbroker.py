@@ -33,16 +33,16 @@ from tests.support.servers.ports import free_ports
 VARIABLE = "TEST_RABBITMQ"
 PORTS = ("amqp", "distribution", "management", "epmd")
 _HOME = ".cluster/shared"
-_NAME = "the shared RabbitMQ"
 #: The servers that this process has started.
 _STARTED: list[subprocess.Popen[bytes]] = []
 
 
 class SharedBroker:
-    """The node in $TEST_RABBITMQ. Creating an instance starts the node, unless it is running."""
+    """The node in ``directory`` or $TEST_RABBITMQ. Creating an instance starts it, unless it is running."""
 
-    def __init__(self) -> None:
-        directory = _directory()
+    def __init__(self, directory: Path | None = None) -> None:
+        self._directory = directory = directory or _directory()
+        self._server: subprocess.Popen[bytes] | None = None
         with roles.locked(directory):
             running = len(processes_of(directory / _HOME)) > 1  # more than epmd
             #: The inventory of the node itself.
@@ -54,17 +54,38 @@ class SharedBroker:
             login = entry["member"]
             #: The HTTP API, as an administrator.
             self.api = HttpApi(login["url"], login["username"], login["password"], timeout=WAIT_TIMEOUT)
+            self._services = entry["service_set"]
             if not running:
-                throwaway.write_files(services := entry["service_set"])
-                _STARTED.extend(roles.spawn(services, service) for service in services["services"])
-            self.version: str = eventually(self._version, what="the shared broker serves", every=0.3)
-        for process in processes_of(directory / _HOME):
+                throwaway.write_files(self._services)
+                self._start()
+            self.version = self._wait()
+
+    def _start(self) -> None:
+        _STARTED.extend(roles.spawn(self._services, service) for service in self._services["services"])
+        self._server = _STARTED[-1]
+
+    def _wait(self) -> str:
+        """Wait until the node serves, and return its version."""
+        version: str = eventually(self._version, what="the broker serves", every=0.3)
+        for process in processes_of(self._directory / _HOME):
             with contextlib.suppress(psutil.NoSuchProcess):
                 if "beam" in process.name() and "rabbit" in process.cmdline():  # not a command line tool
-                    ESSENTIAL[_NAME] = process
+                    ESSENTIAL[_name(self._directory)] = process
+        return version
+
+    @contextlib.contextmanager
+    def killed(self) -> Iterator[None]:
+        """Send SIGKILL to a `private` node. After the block, start it again with its data."""
+        assert self._directory != _directory(), "other tests are using the shared broker"
+        _kill(self._directory)
+        try:
+            yield
+        finally:
+            self._start()
+            self._wait()
 
     def _version(self) -> str:
-        if _STARTED and _STARTED[-1].poll() is not None:
+        if self._server and self._server.poll() is not None:
             raise AssertionError((self.model.home / "log" / "rabbitmq.log").read_text()[-3_000:])
         try:
             socket.create_connection(("127.0.0.1", self.model.ports.amqp)).close()
@@ -84,8 +105,12 @@ def _directory() -> Path:
     return Path(os.environ[VARIABLE]).resolve()
 
 
+def _name(directory: Path) -> str:
+    return f"the RabbitMQ in {directory}"
+
+
 def _new_inventory(directory: Path) -> Cluster:
-    stop()
+    stop(directory)
     inventory = directory / "shared"
     (inventory / "group_vars").mkdir(parents=True, exist_ok=True)
     shutil.copy(ROOT / "deploy/clusters/local/hosts.yml", inventory)
@@ -95,12 +120,25 @@ def _new_inventory(directory: Path) -> Cluster:
     return load(inventory, directory)
 
 
-def stop() -> None:
-    """Kill the node, and delete its data."""
-    ESSENTIAL.pop(_NAME, None)
-    if (_directory() / _HOME).exists():
-        kill_all(_directory() / _HOME)
-        shutil.rmtree(_directory() / _HOME)
+def _kill(directory: Path) -> None:
+    ESSENTIAL.pop(_name(directory), None)
+    kill_all(directory / _HOME)
+
+
+def stop(directory: Path) -> None:
+    """Kill the node in ``directory``, and delete its data."""
+    if (directory / _HOME).exists():
+        _kill(directory)
+        shutil.rmtree(directory / _HOME)
+
+
+@contextlib.contextmanager
+def private(directory: Path) -> Iterator[SharedBroker]:
+    """Provide another node in ``directory``, which no other test uses and which may be killed."""
+    try:
+        yield SharedBroker(directory)
+    finally:
+        stop(directory)
 
 
 @contextlib.contextmanager
@@ -113,9 +151,9 @@ def for_this_run() -> Iterator[None]:
         try:
             yield
         finally:
-            stop()
+            stop(_directory())
             del os.environ[VARIABLE]
 
 
 if __name__ == "__main__":
-    stop()
+    stop(_directory())
