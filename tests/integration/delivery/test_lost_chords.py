@@ -26,7 +26,7 @@ from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from tests.support.clusters import livecluster
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
-from tests.support.harness import eventually
+from tests.support.harness import PIDBOX, eventually
 from tests.support.servers import sharedbroker
 
 pytestmark = pytest.mark.live_services()
@@ -39,11 +39,12 @@ CELLS = {
     if fails or step != "stored"
 }
 #: After these losses, the task runs again.
-REDELIVERED = ("process", "node", "broker", "connection")
+REDELIVERED = ("process", "node", "broker", "broker and control queue", "connection")
 LOSSES = (*REDELIVERED, "expiry", "revoke", "terminate", "dead letter", "purge", "leaked timeout")
 GATE = ("prefork", "expiry", "json")
 CASES = [(pool, loss, "json") for pool in ("prefork", "gevent") for loss in LOSSES]
 CASES.remove(("gevent", "process", "json"))  # the node is the process
+CASES.remove(("gevent", "broker and control queue", "json"))  # docs/promises.md: it needs an operator
 CASES.append(("prefork", "node", "pickle"))
 #: Seconds in which every header task must start, if it has `expires`.
 EXPIRES = 10
@@ -61,6 +62,11 @@ def with_own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveCl
         yield cluster
 
 
+def consumers(cluster: LiveCluster, queue: str) -> int:
+    listed = cluster.shared.api.query(f"consumers/{cluster.name}") or ()
+    return sum(consumer["queue"]["name"] == queue for consumer in listed)
+
+
 def disconnect(cluster: LiveCluster, workers: Workers, node: str) -> None:
     """Close the connections of ``node``. RabbitMQ's API lists a new connection only after a while."""
 
@@ -71,6 +77,16 @@ def disconnect(cluster: LiveCluster, workers: Workers, node: str) -> None:
     eventually(is_cut_off, what="the worker loses its connection", every=2)
 
 
+def kill_broker(cluster: LiveCluster, workers: Workers, node: str, *, forgets_queue: bool) -> None:
+    """Kill RabbitMQ and start it again. ``forgets_queue`` is what happens to a queue that is 0.5 s old."""
+    if forgets_queue:
+        names, queue = "ra_directory_reverse", f"'{cluster.name}_{node}{PIDBOX}'"
+        code = f"true = dets:member({names}, {queue}), dets:delete({names}, {queue}), dets:sync({names})."
+        assert cluster.evaluate(code) == "ok"
+    with cluster.shared.killed():
+        eventually(lambda: CUT_OFF in workers.log(node), what="the worker loses its connection")
+
+
 def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) -> None:
     """Lose the deliveries of the stopped tasks ``ids``, which run in the processes ``pids``."""
     cluster, (node,) = workers.cluster, workers.nodes
@@ -78,9 +94,9 @@ def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) 
     if loss == "process":
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-    elif loss == "broker":
-        with cluster.shared.killed():
-            eventually(lambda: CUT_OFF in workers.log(node), what="the worker loses its connection")
+    elif loss.startswith("broker"):
+        kill_broker(cluster, workers, node, forgets_queue=loss != "broker")
+        eventually(lambda: consumers(cluster, node + PIDBOX), what="the node takes commands", every=1)
     elif loss == "connection":
         disconnect(cluster, workers, node)
     elif loss == "terminate":
@@ -107,7 +123,7 @@ def lose(loss: str, workers: Workers, app: Any, pids: set[int], ids: list[str]) 
 def test_the_body_or_the_error_callback_runs_but_never_both(
     pool: str, loss: str, serializer: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    cluster: LiveCluster = request.getfixturevalue("with_own_broker" if loss == "broker" else "cluster")
+    cluster: LiveCluster = request.getfixturevalue("with_own_broker" if "broker" in loss else "cluster")
 
     def lines(kind: str) -> list[list[str]]:
         rows = (line.split(" ", 2) for line in (tmp_path / "runs").read_text().splitlines())

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -10,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import celery.worker.consumer.control
 import celery.worker.pidbox
 import kombu.pidbox
-from amqp.exceptions import PreconditionFailed
+from amqp.exceptions import InternalError, PreconditionFailed
 from celery.utils.log import get_logger
 from celery.worker.control import Panel
 
@@ -25,6 +27,8 @@ from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.node import inspection
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from clusterkit.runtime.contract.replies import Stats
     from clusterkit.runtime.worker.protocols import Connected
 
@@ -123,10 +127,29 @@ class ControlStep(celery.worker.consumer.control.Control):
         }
 
     def _start(self, c: Connected) -> None:
-        if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
-            _discard_stale_commands(c.connection, self.box.node)
-            self._has_listened = True
-        self.box.start(c)
+        with _replacing_dead_queue(c, self.box.node):
+            if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
+                _discard_stale_commands(c.connection, self.box.node)
+                self._has_listened = True
+            self.box.start(c)
+
+
+@contextlib.contextmanager
+def _replacing_dead_queue(c: Any, node: Node) -> Iterator[None]:
+    """Delete the control queue of ``node`` if RabbitMQ times out on it. The next connection declares it.
+
+    If RabbitMQ is killed just after a quorum queue was declared, that queue never elects a leader again (seen
+    with 4.2.5). A prefork node would wait for it on each connection, and consume no tasks.
+    """
+    try:
+        yield
+    except InternalError as error:
+        queue = node.mailbox.get_queue(node.hostname)
+        if queue.name in str(error) and re.search("timed out|timeout", str(error).replace(queue.name, "")):
+            logger.warning("the control queue %s does not answer, and is replaced", queue.name)
+            with c.connection_for_read() as connection:  # RabbitMQ has closed the other one
+                queue(connection.default_channel).delete()
+        raise
 
 
 def _discard_stale_commands(connection: kombu.Connection, node: Node) -> None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from amqp.exceptions import RecoverableConnectionError
+from amqp.exceptions import InternalError, RecoverableConnectionError
 from celery import Celery
 from kombu import Exchange, Queue
 
@@ -94,6 +94,31 @@ def test_the_control_listener_reconnects_unless_the_worker_has_disconnected(
     pidbox = control.ReconnectingPidbox(consumer)
     pidbox.loop(consumer)
     assert (len(made), pidbox.consumer is not None) == (attempts, connected)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        ("timed out consuming from quorum queue '{}' in vhost 'test'", False),
+        ("failed consuming from quorum queue '{}' in vhost 'test': noproc", True),
+        ("timed out consuming from quorum queue 'default' in vhost 'test'", True),
+    ],
+)
+def test_a_control_queue_is_deleted_only_if_the_broker_times_out_on_it(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch, text: str, is_kept: bool
+) -> None:
+    consumer = start_worker("threads").consumer
+    consumer.connection = connection = consumer.connection_for_read()
+    step = control.ControlStep(consumer)
+    name = step.box.node.mailbox.get_queue(step.box.node.hostname).name
+
+    def listen(*_: Any, **__: Any) -> None:
+        raise InternalError(f"INTERNAL_ERROR - {text.format(name)}")
+
+    monkeypatch.setattr(step.box.node, "listen", listen)
+    with pytest.raises(InternalError):  # Celery then reconnects
+        step.start(consumer)
+    assert (name in connection.default_channel.queues) is is_kept
 
 
 def test_broadcast_takes_celerys_positional_arguments() -> None:
