@@ -40,9 +40,9 @@ class Restricted(Open):
     is_restricted = True
 
 
-def ask(request: str, login: tuple[str, str] | None, person: str = "") -> int:
+def ask(request: str, login: tuple[str, str] | None, person: str = "", audited: Any = None) -> int:
     """Return the status of ``request``, such as `GET /`. Only with 200 may the handler have run."""
-    site: Any = SimpleNamespace(audit=lambda *_: "")
+    site: Any = SimpleNamespace(audit=audited or (lambda *_: ""))
     routes = web.url("/audit", Restricted), web.url("/.*", Open)
     method, path = request.split()
 
@@ -67,6 +67,13 @@ def ask(request: str, login: tuple[str, str] | None, person: str = "") -> int:
 @pytest.mark.parametrize("action", ["POST /", "PUT /", "PATCH /", "DELETE /", "POST /metrics", "GET /audit"])
 def test_only_an_administrator_acts_or_opens_a_restricted_page(action: str) -> None:
     assert [ask(action, login) for login in (ANN, VIC, None)] == [200, 403, 401]
+
+
+def test_only_an_action_that_was_allowed_is_audited() -> None:
+    commands: list[list[str]] = []
+    for request, login in (("GET /read", ANN), ("POST /refused", VIC), ("POST /act", ANN)):
+        ask(request, login, audited=lambda _who, command, *_: commands.append(command))
+    assert commands == [["POST", "/act"]]
 
 
 def test_a_viewer_reads_and_only_the_public_routes_need_no_login() -> None:
