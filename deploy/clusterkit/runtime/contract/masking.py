@@ -24,9 +24,11 @@ if TYPE_CHECKING:
 MASK: Final = "***"
 #: The sensitive names. The inventory's `masked_keys` adds more.
 KEYS: Final = (
-    *("password", "passwords", "passwd", "passphrase", "secret", "secrets", "token", "credential"),
-    *("credentials", "authorization", "cookie", "api_key", "access_key", "private_key", "card_number", "cvv"),
+    *("password", "passwd", "passphrase", "secret", "token", "credential", "authorization", "cookie"),
+    *("api_key", "access_key", "private_key", "card_number", "cvv"),
 )
+#: Any other `tokens` is usually a count, such as `max_tokens`.
+_SECRET_TOKENS: Final = r"(?:(?<![\w-])|(?:access|api|auth|device|refresh|session)[-_ ]?)tokens"
 #: The secrets of the running task, which its error may carry to the later steps of its workflow.
 running: Final[ContextVar[tuple[str, ...]]] = ContextVar("clusterkit_secrets", default=())
 
@@ -49,7 +51,8 @@ class _Names:
         words = [re.split("[-_ ]", name.lower()) for name in self.names]
         #: Searching for these is twenty times as fast as the patterns.
         self.stems = tuple({parts[0] for parts in words})
-        pattern = f"(?i:{'|'.join('[-_ ]?'.join(map(re.escape, parts)) for parts in words)})(?![a-z])"
+        singular = "|".join("[-_ ]?".join(map(re.escape, parts)) for parts in words)
+        pattern = f"(?i:(?:{singular})(?:(?<!token)s)?|{_SECRET_TOKENS})(?![a-z])"
         self.is_sensitive = functools.lru_cache(maxsize=4_096)(re.compile(pattern).search)
         self.assignment = re.compile(pattern + r"""[\w-]{0,40}(?:(\\{0,7}['"]): ?|=(?!=))""")
         self.positions = functools.lru_cache(maxsize=256)(self._positions)

@@ -121,3 +121,9 @@ def test_accepts_malformed_and_circular_bodies() -> None:
     circle["token"] = circle["next"] = circle
     for body in (None, 1, "text", [], [1], [1, 2], {"args": 1}, [[circle], circle]):
         masking.arguments({"task": [], "argsrepr": "(...)", "kwargsrepr": 1}, body)
+
+
+@pytest.mark.parametrize("key", ["tokens", "refreshTokens", "access_tokens", "api_keys", "cookies"])
+def test_masks_a_plural_key(key: str) -> None:
+    assert masking.arguments(*message(**{key: [SECRET]}))[1] == f"{{'{key}': '***'}}"
+    assert masking.masked(f"{key}=[1, 2] total_tokens=3") == f"{key}=*** total_tokens=3"
