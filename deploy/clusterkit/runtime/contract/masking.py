@@ -36,10 +36,15 @@ running: Final[ContextVar[tuple[str, ...]]] = ContextVar("clusterkit_secrets", d
 _BUDGET: Final = 1_900
 #: The least characters for an item while there is room: enough for an id, and for a small record.
 _LEAST_TEXT, _LEAST_NESTED = 70, 250
+#: The depth to which nested values are shown.
+_LEVELS: Final = 12
 #: The values that are searched for secrets, outermost first. This bounds the cost of a large message.
 _MAX_VALUES: Final = 2_000
 #: A shorter secret is not masked where a text repeats it, because it would match ordinary words and numbers.
 _MIN_REPEATED: Final = 4
+#: The length of a name and its value, as in a list of HTTP headers.
+_PAIR: Final = 2
+_SEQUENCE: Final = (list, tuple)
 _NESTED: Final = (dict, list, tuple)
 #: A quoted string, which may be cut off or have escaped quotes, or else one character.
 _TOKEN: Final = re.compile(r"""(\\{0,7}['"]).*?(?:(?<!\\)\1|$)|[\s\S]""", re.MULTILINE)
@@ -55,6 +60,12 @@ class _Names:
         pattern = f"(?i:(?:{singular})(?:(?<!token)s)?|{_SECRET_TOKENS})(?![a-z])"
         self.is_sensitive = functools.lru_cache(maxsize=4_096)(re.compile(pattern).search)
         self.assignment = re.compile(pattern + r"""[\w-]{0,40}(?:(\\{0,7}['"]): ?|=(?!=))""")
+        # A colon alone is not enough: "invalid token: expired" is prose.
+        self.http_header = re.compile(
+            rf"(\b(?:Authorization|Cookie|[Xx]-[\w-]{{0,40}}{pattern}): ?"
+            rf"|{pattern}(?:: ?|=)(?=(?:Bearer|Basic|Token) ))"
+            r"""(?:="[^"\n]*"|[^'"\\\r\n])+"""
+        )
         self.positions = functools.lru_cache(maxsize=256)(self._positions)
 
     def _positions(self, task: str, header: str | None) -> tuple[int, ...]:
@@ -104,6 +115,8 @@ def secrets(headers: Any, body: Any) -> tuple[str, ...]:
         if isinstance(value, _NESTED) and value:
             if isinstance(value, dict):
                 found += [value[key] for key in islice(value, _MAX_VALUES) if _is_sensitive(key)]
+            elif isinstance(value[0], _SEQUENCE):
+                found += [item[1] for item in islice(value, _MAX_VALUES) if _is_sensitive_pair(item)]
             values += islice(_items(value), max(_MAX_VALUES - len(values), 0))
     if not found:
         return ()
@@ -118,17 +131,24 @@ def _is_sensitive(key: object) -> bool:
     return isinstance(key, str) and _names.is_sensitive(key[-100:]) is not None
 
 
+def _is_sensitive_pair(item: Any) -> bool:
+    return (
+        isinstance(item, _SEQUENCE) and len(item) == _PAIR and _is_sensitive(item[0]) and " " not in item[0]
+    )
+
+
 def _items(nested: Any) -> Any:
     return nested.values() if isinstance(nested, dict) else nested
 
 
 def masked(text: str, known: tuple[str, ...] = ()) -> str:
-    """Return ``text`` without the ``known`` secrets, and without values as in `'token': 1` or `token=1`."""
+    """Return ``text`` without ``known`` secrets, or values as in `'token': 1`, `token=1` and `Cookie: 1`."""
     if known:
         for form in _forms(known):
             text = text.replace(form, MASK)
     if ("=" not in text and ":" not in text) or not any(map(text.lower().__contains__, _names.stems)):
         return text
+    text = _names.http_header.sub(rf"\1{MASK}", text)
     parts, position = [], 0
     while match := _names.assignment.search(text, position):
         end, mark = _end_of_value(text, match.end()), match[1] or ""
@@ -190,7 +210,7 @@ def _text(header: str, value: Any, known: tuple[str, ...], positions: tuple[int,
     return _shortened(value, _BUDGET, known)
 
 
-def _shortened(value: Any, budget: int, known: tuple[str, ...], levels: int = 12) -> str:
+def _shortened(value: Any, budget: int, known: tuple[str, ...], levels: int = _LEVELS) -> str:
     """Return the masked `repr` of ``value`` in about ``budget`` characters. Short items get theirs first."""
     if not isinstance(value, _NESTED):
         is_text = isinstance(value, str)
@@ -207,7 +227,10 @@ def _shortened(value: Any, budget: int, known: tuple[str, ...], levels: int = 12
         key, item = pairs[index]
         label = f"{_shortened(key, 0, known, 0)}: " if is_dict else ""
         share = max(left // (len(pairs) - done), min(left, _LEAST_NESTED if isinstance(item, _NESTED) else 0))
-        item = MASK if _is_sensitive(key) else item
+        if _is_sensitive(key):
+            item = MASK
+        elif not is_dict and levels < _LEVELS and _is_sensitive_pair(item):
+            item = [item[0], MASK] if isinstance(item, list) else (item[0], MASK)
         text = label + _shortened(item, max(share - len(label) - 2, 0), known, levels - 1)
         left -= len(text) + 2
         if left < 0:

@@ -127,3 +127,30 @@ def test_accepts_malformed_and_circular_bodies() -> None:
 def test_masks_a_plural_key(key: str) -> None:
     assert masking.arguments(*message(**{key: [SECRET]}))[1] == f"{{'{key}': '***'}}"
     assert masking.masked(f"{key}=[1, 2] total_tokens=3") == f"{key}=*** total_tokens=3"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("sent Authorization: Bearer abc\nnext", "sent Authorization: ***\nnext"),
+        ("Error('authorization: Basic YQ==')", "Error('authorization: ***')"),
+        ("authorization=Bearer abc", "authorization=***"),
+        (r"b'Cookie: a=1; b=2\r\nHost: c'", r"b'Cookie: ***\r\nHost: c'"),
+        ('Set-Cookie: a="1"; b=2', "Set-Cookie: ***"),
+        ("curl -H 'X-Api-Key: abc' url", "curl -H 'X-Api-Key: ***' url"),
+        ("no authorization: ask Ann", "no authorization: ask Ann"),
+        ("AuthorizationError: expired", "AuthorizationError: expired"),
+    ],
+)
+def test_masks_an_http_header_in_any_text(text: str, expected: str) -> None:
+    assert masking.masked(text) == masking.masked(expected) == expected
+
+
+@pytest.mark.parametrize("value", [SECRET, 7, SECRET * 900], ids=["text", "short", "long"])
+def test_masks_a_value_in_a_list_of_pairs(value: Any) -> None:
+    pairs = [("Accept", "json"), ("Authorization", value), ("Your password", "Dear Ann")]
+    headers, body = message(pairs, ["token", "name"])
+    assert masking.secrets(headers, body) == (str(value),)
+    assert masking.arguments(headers, body)[0] == (
+        "([['Accept', 'json'], ['Authorization', '***'], ['Your password', 'Dear Ann']], ['token', 'name'])"
+    )
