@@ -28,7 +28,7 @@ KEYS: Final = (
     *("api_key", "access_key", "private_key", "card_number", "cvv"),
 )
 #: Any other `tokens` is usually a count, such as `max_tokens`.
-_SECRET_TOKENS: Final = r"(?:(?<![\w-])|(?:access|api|auth|device|refresh|session)[-_ ]?)tokens"
+_PLURAL: Final = r"(?:(?<![\w-])|(?:access|api|auth|device|refresh|session)[-_ ]?)tokens"
 #: The secrets of the running task, which its error may carry to the later steps of its workflow.
 running: Final[ContextVar[tuple[str, ...]]] = ContextVar("clusterkit_secrets", default=())
 
@@ -42,6 +42,8 @@ _LEVELS: Final = 12
 _MAX_VALUES: Final = 2_000
 #: A shorter secret is not masked where a text repeats it, because it would match ordinary words and numbers.
 _MIN_REPEATED: Final = 4
+#: The built-in tasks that call the signature `task` for each item of `it`.
+MAPS: Final = ("celery.map", "celery.starmap", "celery.chunks")
 #: The length of a name and its value, as in a list of HTTP headers.
 _PAIR: Final = 2
 _SEQUENCE: Final = (list, tuple)
@@ -57,7 +59,7 @@ class _Names:
         #: Searching for these is twenty times as fast as the patterns.
         self.stems = tuple({parts[0] for parts in words})
         singular = "|".join("[-_ ]?".join(map(re.escape, parts)) for parts in words)
-        pattern = f"(?i:(?:{singular})(?:(?<!token)s)?|{_SECRET_TOKENS})(?![a-z])"
+        pattern = f"(?i:(?:{singular})(?:(?<!token)s)?|{_PLURAL})(?![a-z])"
         self.is_sensitive = functools.lru_cache(maxsize=4_096)(re.compile(pattern).search)
         self.assignment = re.compile(pattern + r"""[\w-]{0,40}(?:(\\{0,7}['"]): ?|=(?!=))""")
         # A colon alone is not enough: "invalid token: expired" is prose.
@@ -93,11 +95,33 @@ def extend(names: Collection[str]) -> None:
         _names = _Names((*_names.names, *names))
 
 
-def _sensitive_positions(headers: Any) -> tuple[int, ...]:
-    task, header = headers.get("task"), headers.get(parameters.HEADER)
+def _sensitive_positions(headers: Any, task: object) -> tuple[int, ...]:
+    header = headers.get(parameters.HEADER)
     return (
         _names.positions(task, header if isinstance(header, str) else None) if isinstance(task, str) else ()
     )
+
+
+def _split_map(headers: Any, kwargs: Any) -> tuple[Any, list[Any]]:
+    """Return the keyword arguments of one of `MAPS` with its sensitive items masked, and those items."""
+    signature, items = (kwargs.get("task"), kwargs.get("it")) if isinstance(kwargs, dict) else (None, None)
+    positions = _sensitive_positions(headers, signature.get("task")) if isinstance(signature, dict) else ()
+    if not positions or not isinstance(items, _SEQUENCE):
+        return kwargs, []
+    shown, found = list(islice(items, _MAX_VALUES)), []
+    for index, item in enumerate(shown):
+        if headers.get("task") == "celery.map":
+            if 0 in positions:
+                found.append(item)
+                shown[index] = MASK
+        elif isinstance(item, _SEQUENCE):
+            found += [item[position] for position in positions if position < len(item)]
+            shown[index] = _without(item, positions)
+    return kwargs | {"it": shown}, found
+
+
+def _without(args: Any, positions: tuple[int, ...]) -> list[Any]:
+    return [MASK if position in positions else item for position, item in enumerate(args)]
 
 
 def secrets(headers: Any, body: Any) -> tuple[str, ...]:
@@ -107,9 +131,10 @@ def secrets(headers: Any, body: Any) -> tuple[str, ...]:
     if not isinstance(body, (list, tuple)) or not body:
         return ()
     args = body[0] if isinstance(body[0], (list, tuple)) else ()
-    found: list[Any] = []
+    task = headers.get("task")
+    found: list[Any] = _split_map(headers, body[1])[1] if task in MAPS and len(body) > 1 else []
     values = [*body[1:2], *args[:_MAX_VALUES]]
-    for position in _sensitive_positions(headers):
+    for position in _sensitive_positions(headers, task):
         found += args[position : position + 1]
     for value in values:  # grows during the loop
         if isinstance(value, _NESTED) and value:
@@ -118,8 +143,10 @@ def secrets(headers: Any, body: Any) -> tuple[str, ...]:
             elif isinstance(value[0], _SEQUENCE):
                 found += [item[1] for item in islice(value, _MAX_VALUES) if _is_sensitive_pair(item)]
             values += islice(_items(value), max(_MAX_VALUES - len(values), 0))
-    if not found:
-        return ()
+    return _leaves(found) if found else ()
+
+
+def _leaves(found: list[Any]) -> tuple[str, ...]:
     for value in found:
         if isinstance(value, _NESTED):
             found += islice(_items(value), max(_MAX_VALUES - len(found), 0))
@@ -191,23 +218,32 @@ def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
     They are the headers `argsrepr` and `kwargsrepr`, unless Celery has cut those or they have a secret. The
     body never replaces a header that the caller wrote. Without a ``body``, only the headers are masked.
     """
-    known, positions = secrets(headers, body), _sensitive_positions(headers)
+    task = headers.get("task")
+    known, positions = secrets(headers, body), _sensitive_positions(headers, task)
     if not isinstance(body, (list, tuple)) or len(body) <= 1:
         body = None, None
     args, kwargs = headers.get("argsrepr") or "", headers.get("kwargsrepr") or ""
     if positions and not body[0] and args not in ("", "()", "[]"):
         args = f"({MASK})"
-    return _text(str(args), body[0], known, positions), _text(str(kwargs), body[1], known, ())
+    shown = body[1]
+    if task in MAPS:
+        shown, _ = _split_map(headers, body[1])
+        called = parameters.from_header(str(headers.get(parameters.HEADER)))
+        if not body[1] and any(_sensitive_positions(headers, name) for name in called):
+            kwargs = f"{{{MASK}}}"
+    return _text(str(args), body[0], known, positions), _text(str(kwargs), body[1], known, (), shown)
 
 
-def _text(header: str, value: Any, known: tuple[str, ...], positions: tuple[int, ...]) -> str:
+def _text(
+    header: str, value: Any, known: tuple[str, ...], positions: tuple[int, ...], shown: Any = None
+) -> str:
     if not (known or "..." in header) or not (header and isinstance(value, _NESTED) and value):
         return masked(header, known)
     if hidden_arguments.mask(value, header) is not None:
         return masked(header, known)
     if not isinstance(value, dict):
-        value = tuple(MASK if position in positions else item for position, item in enumerate(value))
-    return _shortened(value, _BUDGET, known)
+        shown = tuple(_without(value, positions))
+    return _shortened(shown or value, _BUDGET, known)
 
 
 def _shortened(value: Any, budget: int, known: tuple[str, ...], levels: int = _LEVELS) -> str:

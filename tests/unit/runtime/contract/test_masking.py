@@ -154,3 +154,26 @@ def test_masks_a_value_in_a_list_of_pairs(value: Any) -> None:
     assert masking.arguments(headers, body)[0] == (
         "([['Accept', 'json'], ['Authorization', '***'], ['Your password', 'Dear Ann']], ['token', 'name'])"
     )
+
+
+@pytest.mark.parametrize("value", [SECRET, 7, SECRET * 900], ids=["text", "short", "long"])
+@pytest.mark.parametrize("name", ["celery.map", "celery.starmap", "celery.chunks"])
+def test_masks_the_items_of_a_map_by_the_parameters_of_its_task(name: str, value: Any) -> None:
+    is_map = name == "celery.map"
+    headers, body = message(task={"task": "login"}, it=[value if is_map else ("ann", value)])
+    headers |= {"task": name, parameters.HEADER: "login(password)" if is_map else "login(user, password)"}
+    assert masking.secrets(headers, body) == (str(value),)
+    shown = "'***'" if is_map else "['ann', '***']"
+    assert masking.arguments(headers, body)[1] == f"{{'task': {{'task': 'login'}}, 'it': [{shown}]}}"
+    assert masking.arguments(headers, None)[1] == "{***}"
+    headers[parameters.HEADER] = "login(user, page)"
+    assert masking.secrets(headers, body) == ()
+    assert masking.arguments(headers, None)[1] == headers["kwargsrepr"]
+
+
+@pytest.mark.parametrize("items", [None, 1, [1, [], {"a": 1}]])
+@pytest.mark.parametrize("task", [None, "login", {"task": []}, {"task": "login"}])
+def test_accepts_a_malformed_map(task: Any, items: Any) -> None:
+    headers, body = message(task=task, it=items)
+    headers |= {"task": "celery.starmap", parameters.HEADER: "login(password)"}
+    assert masking.arguments(headers, body)[1] == headers["kwargsrepr"]

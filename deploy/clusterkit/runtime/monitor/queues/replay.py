@@ -153,7 +153,10 @@ class Results:
         """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
         if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
             if dead.secrets:  # without that header, the event `task-sent` could not mask them by position
-                dead.message.headers["argsrepr"] = masking.arguments(dead.message.headers, None)[0]
+                args, kwargs = masking.arguments(dead.message.headers, None)
+                dead.message.headers["argsrepr"] = args
+                if dead.task in masking.MAPS:
+                    dead.message.headers["kwargsrepr"] = kwargs
             dead.message.headers.pop(parameters.HEADER, None)
         if reason := destination.skip_reason(dead):
             done.left[reason] += 1
