@@ -150,8 +150,11 @@ def _leaves(found: list[Any]) -> tuple[str, ...]:
     for value in found:
         if isinstance(value, _NESTED):
             found += islice(_items(value), max(_MAX_VALUES - len(found), 0))
-    texts = (value.decode(errors="replace") if isinstance(value, bytes) else value for value in found)
-    return tuple({str(text) for text in texts if isinstance(text, (str, UUID)) or type(text) is int})
+    texts = {str(value) for value in found if isinstance(value, (str, UUID)) or type(value) is int}
+    for value in found:
+        if isinstance(value, bytes):
+            texts |= {value.decode(errors="replace"), repr(value)[2:-1]}
+    return tuple(texts)
 
 
 def _is_sensitive(key: object) -> bool:

@@ -177,3 +177,9 @@ def test_accepts_a_malformed_map(task: Any, items: Any) -> None:
     headers, body = message(task=task, it=items)
     headers |= {"task": "celery.starmap", parameters.HEADER: "login(password)"}
     assert masking.arguments(headers, body)[1] == headers["kwargsrepr"]
+
+
+@pytest.mark.parametrize("repeat", [repr, lambda value: repr(ValueError(f"{value}"))])
+def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
+    value = b"s3cret\xff\xc3\xa9"
+    assert "s3cret" not in masking.masked(repeat(value), masking.secrets({}, ((), {"token": value})))

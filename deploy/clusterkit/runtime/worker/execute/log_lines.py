@@ -14,6 +14,7 @@ from collections import deque
 from contextvars import ContextVar
 from typing import Any, Final
 
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
 
 #: Enough of the shortest lines to fill `LONGEST_LOG`.
@@ -66,7 +67,14 @@ def _parts(record: Any) -> Any:
         with contextlib.suppress(Exception):
             message = record.getMessage()
     message = f"{message}\n{record.exc_text}" if record.exc_text else str(message)
-    return record.created, record.levelname, message[-_LONGEST:]
+    return record.created, record.levelname, _end(message)
+
+
+def _end(text: str) -> str:
+    """Return the end of ``text``. Mask it before a cut, because a part of a secret is not recognized."""
+    if len(text) > _LONGEST and (secrets := masking.running.get()):
+        text = masking.masked(text, secrets)
+    return text[-_LONGEST:]
 
 
 def text(lines: Lines) -> str:
@@ -78,4 +86,4 @@ def text(lines: Lines) -> str:
         length += len(texts[-1])
         if length > _LONGEST:
             break
-    return "\n".join(reversed(texts))[-_LONGEST:]
+    return _end("\n".join(reversed(texts)))

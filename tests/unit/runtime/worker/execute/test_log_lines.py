@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
 from clusterkit.runtime.monitor import tracebacks
 from clusterkit.runtime.worker.execute import log_lines
@@ -56,6 +57,20 @@ def test_keeps_only_the_end(logger: logging.Logger, padding: int) -> None:
     text = log_lines.text(lines)
     assert text.endswith("299")
     assert LONGEST_LOG <= len(text) <= 2 * LONGEST_LOG
+
+
+@pytest.mark.parametrize("length", [5_000, 50_000])
+def test_a_cut_leaves_no_part_of_a_long_secret(logger: logging.Logger, length: int) -> None:
+    known = ("a" * length + "s3cret",)
+    previous = masking.running.set(known)
+    try:
+        lines = log_lines.begin()
+        for _ in range(3):
+            logger.error("using %s", *known)
+        text = masking.masked(log_lines.text(lines), known)
+    finally:
+        masking.running.reset(previous)
+    assert {line[9:] for line in text.splitlines()} == {"ERROR using ***"}
 
 
 def test_a_traceback_opens_at_the_apps_frames() -> None:
