@@ -64,7 +64,7 @@ class _Names:
         self.assignment = re.compile(pattern + r"""[\w-]{0,40}(?:(\\{0,7}['"]): ?|=(?!=))""")
         # A colon alone is not enough: "invalid token: expired" is prose.
         self.http_header = re.compile(
-            rf"(\b(?:Authorization|Cookie|[Xx]-[\w-]{{0,40}}{pattern}): ?"
+            rf"(\b(?:Authorization|Cookie|(?<!-)[Xx]-[\w-]{{0,40}}{pattern}): ?"
             rf"|{pattern}(?:: ?|=)(?=(?:Bearer|Basic|Token) ))"
             r"""(?:="[^"\n]*"|[^'"\\\r\n])+"""
         )
@@ -108,7 +108,8 @@ def _split_map(headers: Any, kwargs: Any) -> tuple[Any, list[Any]]:
     positions = _sensitive_positions(headers, signature.get("task")) if isinstance(signature, dict) else ()
     if not positions or not isinstance(items, _SEQUENCE):
         return kwargs, []
-    shown, found = list(islice(items, _MAX_VALUES)), []
+    shown = list(islice(items, _MAX_VALUES))
+    found: list[Any] = []
     for index, item in enumerate(shown):
         if headers.get("task") == "celery.map":
             if 0 in positions:
@@ -228,7 +229,7 @@ def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
     args, kwargs = headers.get("argsrepr") or "", headers.get("kwargsrepr") or ""
     if positions and not body[0] and args not in ("", "()", "[]"):
         args = f"({MASK})"
-    shown = body[1]
+    shown: Any = body[1]
     if task in MAPS:
         shown, _ = _split_map(headers, body[1])
         called = parameters.from_header(str(headers.get(parameters.HEADER)))
