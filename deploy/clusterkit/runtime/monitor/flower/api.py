@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from flower.api import BaseApiHandler
+from flower.api.tasks import TaskResult
+from flower.api.workers import ListWorkers
 from flower.utils import search
 from flower.utils.tasks import SORT_KEYS
 from tornado import web
@@ -35,6 +37,8 @@ _ENDS: Final = {
 #: A parameter of `/api/tasks`, and a qualifier in its `search` -> the field of `Filter`.
 _PARAMETERS: Final = {"taskname": "name", "workername": "node", "state": "state"}
 _QUALIFIERS: Final = {"worker": "node", "state": "state"}
+#: The replies of `inspect` that have the real arguments of tasks.
+_TASK_LISTS: Final = ("active", "reserved", "scheduled")
 
 
 def flower_fields(task: Task) -> dict[str, object]:
@@ -159,10 +163,30 @@ class _Send(BaseApiHandler):
         )
 
 
+class _Result(TaskResult):
+    is_restricted = True  # the stored result is not masked
+
+
+class _Workers(ListWorkers):
+    def write(self, chunk: object) -> None:
+        """Leave the nodes' tasks out of the answer to a viewer."""
+        if isinstance(chunk, dict) and not self.current_user.may_act:
+            chunk = {name: _without_tasks(replies) for name, replies in chunk.items()}
+        super().write(chunk)
+
+
+def _without_tasks(replies: object) -> object:
+    if not isinstance(replies, dict):  # with `status=1`
+        return replies
+    return {method: reply for method, reply in replies.items() if method not in _TASK_LISTS}
+
+
 #: These precede Flower's own routes.
 ROUTES: Final = (
     ("/api/tasks", _TaskList),
     ("/api/task/info/(.*)", _TaskInfo),
     ("/api/task/types", _TaskTypes),
     ("/api/task/(?:apply|async-apply|send-task)/.+", _Send),
+    ("/api/task/result/(.+)", _Result),
+    ("/api/workers", _Workers),
 )

@@ -11,6 +11,7 @@ import pytest
 from tornado import httpserver, testing, web
 
 from clusterkit.runtime.contract.logins import PROXY, PROXY_HEADER, Logins
+from clusterkit.runtime.monitor import flower
 from clusterkit.runtime.monitor.flower import access
 
 LOGINS = Logins(
@@ -44,13 +45,20 @@ def ask(request: str, login: tuple[str, str] | None, person: str = "", audited: 
     """Return the status of ``request``, such as `GET /`. Only with 200 may the handler have run."""
     site: Any = SimpleNamespace(audit=audited or (lambda *_: ""))
     routes = web.url("/audit", Restricted), web.url("/.*", Open)
+    application = web.Application([access.guarded(route, LOGINS, site) for route in routes])
+    response = answer(application, request, login, person)
+    assert ("handled" in response.text) is response.is_success
+    return response.status_code
+
+
+def answer(
+    application: web.Application, request: str, login: tuple[str, str] | None, person: str = ""
+) -> httpx.Response:
     method, path = request.split()
 
     async def send() -> httpx.Response:
         listener, port = testing.bind_unused_port()
-        server = httpserver.HTTPServer(
-            web.Application([access.guarded(route, LOGINS, site) for route in routes])
-        )
+        server = httpserver.HTTPServer(application)
         server.add_socket(listener)
         headers = {PROXY_HEADER: person} if person else {}
         async with httpx.AsyncClient(auth=login, headers=headers, trust_env=False, timeout=60) as client:
@@ -59,9 +67,34 @@ def ask(request: str, login: tuple[str, str] | None, person: str = "", audited: 
         await server.close_all_connections()
         return response
 
-    response = asyncio.run(send())
-    assert ("handled" in response.text) is response.is_success
-    return response.status_code
+    return asyncio.run(send())
+
+
+@pytest.fixture
+def flower_app() -> Any:
+    """Flower's routes, with a node whose tasks and a result store whose results have a secret."""
+    site: Any = SimpleNamespace(recorder=None)
+    application: Any = web.Application([access.guarded(route, LOGINS, site) for route in flower.routes(site)])
+    application.options = SimpleNamespace(basic_auth=["a:b"], auth="")
+    tasks = [{"kwargs": {"token": "s3cret"}}]
+    application.workers = {"io@h1": {"stats": {}, "active": tasks, "reserved": tasks, "scheduled": tasks}}
+    application.events = SimpleNamespace(
+        state=SimpleNamespace(workers={"io@h1": SimpleNamespace(alive=True)})
+    )
+    return application
+
+
+@pytest.mark.parametrize("query", ["", "?workername=io@h1"])
+def test_only_an_administrator_gets_the_tasks_of_a_node_from_the_api(flower_app: Any, query: str) -> None:
+    assert answer(flower_app, f"GET /api/workers{query}", VIC).json() == {"io@h1": {"stats": {}}}
+    assert answer(flower_app, f"GET /api/workers{query}", ANN).text.count("s3cret") == 3
+    assert answer(flower_app, "GET /api/workers?status=1", VIC).json() == {"io@h1": True}
+
+
+def test_only_an_administrator_gets_a_stored_result_from_the_api(flower_app: Any) -> None:
+    # Flower's own handler refuses this timeout before it reads the result store.
+    request = "GET /api/task/result/1?timeout=never"
+    assert [answer(flower_app, request, login).status_code for login in (ANN, VIC)] == [400, 403]
 
 
 @pytest.mark.parametrize("action", ["POST /", "PUT /", "PATCH /", "DELETE /", "POST /metrics", "GET /audit"])
