@@ -113,9 +113,10 @@ class Job:
     def progress(self) -> dict[str, Any]:
         """Return the variables of the job's banner. Any thread may call this."""
         done, seen, total = self.done, len(self.seen), len(self.tasks)
+        missing = total - seen if self.ended and not self.error else 0
         counts = {
             "removed without a retry: already succeeded after a redelivery.": done.succeeded,
-            "had no message in the broker.": total - seen if self.ended and not self.error else 0,
+            "had no message in the broker, or only that of a newer failure.": missing,
             **{f"skipped (use the command line): {why}.": count for why, count in dict(done.left).items()},
         }
         sent = min(sum(dict(done.queues).values()), seen)  # a task can have two messages
