@@ -344,8 +344,8 @@ def _task_alerts(cluster: Cluster) -> Iterator[Alert]:
         f" and {failed} > {FAILURE_RATIO} * sum by (task) (increase(clusterkit_tasks_started_total[30m]))",
         "5m",
         "{{ $labels.task }} tasks are failing",
-        '{{ $value | printf "%.0f" }} tasks failed in the last 30 minutes, over 25 % of those started.',
-        cluster.command("cluster logs", "--lines", 200),
+        'About {{ $value | printf "%.0f" }} tasks failed in the last 30 minutes, over 25 % of those started.',
+        cluster.command("failed list"),
     )
     reruns = (
         "sum by (task) (increase(clusterkit_tasks_retried_total[15m])"
