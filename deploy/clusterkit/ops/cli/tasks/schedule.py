@@ -10,6 +10,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("List periodic tasks, and run one now.")
@@ -46,7 +47,7 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
             if entry["enabled"]
             else "disabled"
         )
-        cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, entry["outcome"])
+        cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, word(entry["outcome"]))
         table.add_row(*(Text(readable(cell)) for cell in (*cells, success, due)))
     stdout.print(table if schedule["entries"] else "no periodic tasks")
     for line in (f"active scheduler: {schedule['scheduler'] or 'none'}", *schedule["notes"]):
