@@ -238,7 +238,8 @@ def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_
     apps = [App(f"{name}{nodes}", tmp_path / f"{name}{nodes}") for name in ("shop", "blog")]
     shop, blog = apps
     with (
-        provider.broker(tmp_path, nodes, slow_retries=is_full) as broker,
+        # With shop's six queues, the reply queues of a release and its new Flower can exceed Amazon's 100.
+        provider.broker(tmp_path, nodes, slow_retries=is_full, cluster_queue_limit=112) as broker,
         provider.store(tmp_path) as store,
         contextlib.closing(shop),
         contextlib.closing(blog),
