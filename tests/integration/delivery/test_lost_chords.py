@@ -44,7 +44,6 @@ LOSSES = (*REDELIVERED, "expiry", "revoke", "terminate", "dead letter", "purge",
 GATE = ("prefork", "expiry", "json")
 CASES = [(pool, loss, "json") for pool in ("prefork", "gevent") for loss in LOSSES]
 CASES.remove(("gevent", "process", "json"))  # the node is the process
-CASES.remove(("gevent", "broker and control queue", "json"))  # docs/promises.md: it needs an operator
 CASES.append(("prefork", "node", "pickle"))
 #: Seconds in which every header task must start, if it has `expires`.
 EXPIRES = 10

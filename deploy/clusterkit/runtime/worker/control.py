@@ -25,6 +25,7 @@ from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
 from clusterkit.runtime.util import safeguards
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.node import inspection
+from clusterkit.runtime.worker.receive import broker_liveness
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,6 +37,9 @@ logger = get_logger(__name__)
 
 #: Seconds to wait before reconnecting for control commands.
 _RECONNECT_DELAY = 1.0
+#: Seconds to wait for a reply about the control queue. RabbitMQ gives up on a quorum queue after
+#: `net_ticktime` + 5 s: 35 s with clusterkit's settings, and 65 s with its own defaults.
+_QUEUE_TIMEOUT = 70.0
 #: Frequent commands that concern no task, so batches can go on. Stock Flower sends the first every 5 s.
 _STATELESS = ("enable_events", "ping")
 
@@ -45,7 +49,8 @@ class Node(kombu.pidbox.Node):
 
     def listen(self, channel: Any = None, callback: Any = None) -> Any:
         """Start consuming control commands, and load the ids of revoked tasks from the result store."""
-        consumer = super().listen(channel, callback)
+        with _replacing_dead_queue(self):
+            consumer = super().listen(channel, callback)
         if not versions.DEGRADED:  # Celery's worker checks only its own list
             revokes.load(self.state.app, self.state.consumer)
         return consumer
@@ -127,27 +132,30 @@ class ControlStep(celery.worker.consumer.control.Control):
         }
 
     def _start(self, c: Connected) -> None:
-        with _replacing_dead_queue(c, self.box.node):
-            if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
+        if not self._has_listened:  # after a reconnect the waiting commands were meant for this process
+            with _replacing_dead_queue(self.box.node):
                 _discard_stale_commands(c.connection, self.box.node)
-                self._has_listened = True
-            self.box.start(c)
+            self._has_listened = True
+        self.box.start(c)
 
 
 @contextlib.contextmanager
-def _replacing_dead_queue(c: Any, node: Node) -> Iterator[None]:
+def _replacing_dead_queue(node: Node) -> Iterator[None]:
     """Delete the control queue of ``node`` if RabbitMQ times out on it. The next connection declares it.
 
     If RabbitMQ is killed just after a quorum queue was declared, that queue never elects a leader again (seen
-    with 4.2.5). A prefork node would wait for it on each connection, and consume no tasks.
+    with 4.2.5). The node would wait for it on each connection. Deleting the queue loses its commands, so only
+    RabbitMQ's own error is a reason to: a broker that does not answer may merely be slow.
     """
     try:
-        yield
+        with broker_liveness.reply_timeout(_QUEUE_TIMEOUT):
+            yield
     except InternalError as error:
         queue = node.mailbox.get_queue(node.hostname)
         if queue.name in str(error) and re.search("timed out|timeout", str(error).replace(queue.name, "")):
             logger.warning("the control queue %s does not answer, and is replaced", queue.name)
-            with c.connection_for_read() as connection:  # RabbitMQ has closed the other one
+            # RabbitMQ has closed the other connection.
+            with node.state.consumer.connection_for_read() as connection:
                 queue(connection.default_channel).delete()
         raise
 

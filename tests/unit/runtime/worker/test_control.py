@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import kombu.pidbox
 import pytest
 from amqp.exceptions import InternalError, RecoverableConnectionError
 from celery import Celery
@@ -97,15 +98,16 @@ def test_the_control_listener_reconnects_unless_the_worker_has_disconnected(
 
 
 @pytest.mark.parametrize(
-    ("text", "is_kept"),
+    ("error", "text", "is_kept"),
     [
-        ("timed out consuming from quorum queue '{}' in vhost 'test'", False),
-        ("failed consuming from quorum queue '{}' in vhost 'test': noproc", True),
-        ("timed out consuming from quorum queue 'default' in vhost 'test'", True),
+        (InternalError, "timed out consuming from quorum queue '{}' in vhost 'test'", False),
+        (InternalError, "failed consuming from quorum queue '{}' in vhost 'test': noproc", True),
+        (InternalError, "timed out consuming from quorum queue 'default' in vhost 'test'", True),
+        (RecoverableConnectionError, "the broker has not answered for 70 s; reconnecting", True),
     ],
 )
 def test_a_control_queue_is_deleted_only_if_the_broker_times_out_on_it(
-    start_worker: Start, monkeypatch: pytest.MonkeyPatch, text: str, is_kept: bool
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch, error: type[Exception], text: str, is_kept: bool
 ) -> None:
     consumer = start_worker("threads").consumer
     consumer.connection = connection = consumer.connection_for_read()
@@ -113,10 +115,10 @@ def test_a_control_queue_is_deleted_only_if_the_broker_times_out_on_it(
     name = step.box.node.mailbox.get_queue(step.box.node.hostname).name
 
     def listen(*_: Any, **__: Any) -> None:
-        raise InternalError(f"INTERNAL_ERROR - {text.format(name)}")
+        raise error(text.format(name))
 
-    monkeypatch.setattr(step.box.node, "listen", listen)
-    with pytest.raises(InternalError):  # Celery then reconnects
+    monkeypatch.setattr(kombu.pidbox.Node, "listen", listen)
+    with pytest.raises(error):  # Celery then reconnects
         step.start(consumer)
     assert (name in connection.default_channel.queues) is is_kept
 

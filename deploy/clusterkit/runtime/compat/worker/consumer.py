@@ -128,8 +128,10 @@ def on_queue_declared(channel: Any, callback: Callable[[str, int, int], None]) -
     channel._callbacks[spec.Queue.DeclareOk] = callback
 
 
-def limit_reply_wait(connection: Connection, seconds: float, on_timeout: Callable[[], None]) -> None:
-    """Call ``on_timeout`` when a broker reply takes longer than ``seconds``. The callback must raise.
+def limit_reply_wait(
+    connection: Connection, seconds: Callable[[], float], on_timeout: Callable[[], None]
+) -> None:
+    """Call ``on_timeout`` when a broker reply takes longer than ``seconds()``. The callback must raise.
 
     py-amqp 5.4 waits forever, which blocks a prefork worker's main process. With TLS, py-amqp uses the
     connect timeout instead, which is too short for a busy broker.
@@ -142,7 +144,7 @@ def limit_reply_wait(connection: Connection, seconds: float, on_timeout: Callabl
             read(timeout)
             return
         with contextlib.suppress(TimeoutError):
-            read(seconds)
+            read(seconds())
             return
         try:
             read(_LAST_READ)  # the reply may have arrived while a task was blocking this process

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from amqp import spec
@@ -18,6 +19,8 @@ from clusterkit.runtime.compat.worker.consumer import hang_up, limit_reply_wait
 from clusterkit.runtime.worker.protocols import Connected, is_consuming
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from celery.events import EventDispatcher
     from kombu import Connection
 
@@ -27,6 +30,8 @@ logger = get_logger(__name__)
 _INTERVAL: Final = 5.0
 #: Seconds to wait for a reply. Leaving a broker that is merely busy would make tasks run twice.
 _REPLY_TIMEOUT: Final = 30.0
+#: Replaces `_REPLY_TIMEOUT` for the synchronous calls of one thread or greenlet.
+_call_timeout: ContextVar[float] = ContextVar("call_timeout")
 
 
 class _Consumer(Connected, Protocol):
@@ -79,13 +84,24 @@ class Pinger:
 def limit_waits(connection: Connection, consumer: _Consumer) -> None:
     """Make ``consumer`` reconnect when a synchronous call on ``connection`` gets no reply in 30 seconds."""
 
+    def seconds() -> float:
+        return _call_timeout.get(_REPLY_TIMEOUT)
+
     def on_timeout() -> None:
         _disconnect(consumer)
-        raise RecoverableConnectionError(
-            f"the broker has not answered for {_REPLY_TIMEOUT:g} s; reconnecting"
-        )
+        raise RecoverableConnectionError(f"the broker has not answered for {seconds():g} s; reconnecting")
 
-    limit_reply_wait(connection, _REPLY_TIMEOUT, on_timeout)
+    limit_reply_wait(connection, seconds, on_timeout)
+
+
+@contextlib.contextmanager
+def reply_timeout(seconds: float) -> Iterator[None]:
+    """Change the limit of `limit_waits` to ``seconds`` in the block, for this thread or greenlet only."""
+    token = _call_timeout.set(seconds)
+    try:
+        yield
+    finally:
+        _call_timeout.reset(token)
 
 
 def _disconnect(consumer: _Consumer) -> None:

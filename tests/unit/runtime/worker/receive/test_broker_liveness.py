@@ -91,6 +91,14 @@ def test_a_synchronous_call_times_out_if_the_broker_does_not_reply(
     assert sockets[1].recv(10) == b"", "the connection is closed"
 
 
+def test_a_caller_can_wait_longer_for_a_reply(connection: amqp.Connection) -> None:
+    with (
+        broker_liveness.reply_timeout(0.02),
+        pytest.raises(RecoverableConnectionError, match=r"has not answered for 0\.02 s"),
+    ):
+        connection.wait(spec.Connection.CloseOk)
+
+
 def test_a_socket_timeout_that_is_set_later_takes_precedence(
     connection: amqp.Connection, sockets: Any
 ) -> None:
