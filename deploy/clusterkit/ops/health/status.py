@@ -149,7 +149,8 @@ def judge(facts: Facts) -> Status:
         findings = [*refused, *(finding for finding in findings if not finding.in_app)]
     if hosts.dev_source:
         findings = [problems.under_dev(cluster, finding) for finding in findings]
-    delayed = (queue.messages for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX))
+    delay_queues = [queue for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX)]
+    delays_known = "queues" not in facts.unknown and all(queue.counted for queue in delay_queues)
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
@@ -174,7 +175,7 @@ def judge(facts: Facts) -> Status:
         backup.since if backup else "",
         facts.store_master,
         tuple(paused.values()),
-        None if "queues" in facts.unknown else sum(delayed),
+        sum(queue.messages for queue in delay_queues) if delays_known else None,
     )
 
 

@@ -405,6 +405,15 @@ def test_the_apps_own_queue_is_no_problem() -> None:
     assert "queue invoices is not in the inventory any more" in problem
 
 
+@pytest.mark.parametrize(("counted", "delayed"), [(True, 2), (False, None)])
+def test_delayed_tasks_are_unknown_while_a_delay_queue_has_no_statistics(
+    counted: bool, delayed: int | None
+) -> None:
+    first = replace(QUEUES["celery_delayed_0"], ready=2)
+    second = replace(QUEUES["celery_delayed_1"], counted=counted)
+    assert collect(queues={**QUEUES, first.name: first, second.name: second}).delayed == delayed
+
+
 def test_reports_deleted_queue_that_delayed_tasks_target() -> None:
     way = {"source": DELAY_EXCHANGE, "destination": "celery", "destination_type": "exchange"}
     declared = {**DECLARED, "bindings": [*DECLARED["bindings"], {**way, "routing_key": "#.gone"}]}
