@@ -66,7 +66,12 @@ def check(
         for (host, name), what in faults.items()
     )
     advice = f"find the reason with `{cluster.command('alerts test')}`"
-    refusals = (Finding(problem.what, advice, blocks=False) for problem in sorted(jobs.refusals))
+    refusals = (
+        Finding(problem.what, f"see until when with `{cluster.command('alerts list')}`", Severity.REMARK)
+        if problem.is_remark
+        else Finding(problem.what, advice, blocks=False)
+        for problem in sorted(jobs.refusals)
+    )
     return (*failures, *refusals, *jobs.history_remarks())
 
 

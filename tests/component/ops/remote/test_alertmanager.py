@@ -289,6 +289,17 @@ def test_a_fault_arrives_once_and_the_heartbeat_lasts_as_long_as_one_monitor(
     eventually(lambda: alerts.HEARTBEAT not in second.firing(), what="the heartbeat expires")
 
 
+def test_a_silence_is_mentioned_until_it_ends(start: Start, receivers: Receivers) -> None:
+    (monitor,) = start(receivers.settings())
+    port = str(monitor.cluster.ports.prometheus)
+    start_prometheus([monitor])
+    silence, _ = run("silence", "--reason", "new disks")
+    remark = ["some or all alerts are silenced"]
+    eventually(lambda: on_this_host(port, WAIT_TIMEOUT) == remark, what="the silence is mentioned")
+    run("silence", "--end", silence["id"])
+    eventually(lambda: not on_this_host(port, WAIT_TIMEOUT), what="the remark ends")
+
+
 def test_a_receiver_that_refuses_is_reported_and_stops_the_heartbeat(
     start: Start, receivers: Receivers
 ) -> None:
