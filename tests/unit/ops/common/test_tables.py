@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.monitor.queues.overview import NUMBERS
+from clusterkit.runtime.monitor.queues.overview import NUMBERS, SHORT_HEADINGS
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -24,12 +24,12 @@ def printed(table: Table, width: int = 80) -> list[list[str]]:
 @pytest.mark.parametrize("width", [40, 80])
 @pytest.mark.parametrize("number", ["0", "100,000"])
 def test_keeps_headings_and_numbers_whole(number: str, width: int) -> None:
-    table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
+    table = new_table("Queues", "queue", *SHORT_HEADINGS, right=SHORT_HEADINGS, whole=("queue",))
     table.add_row("default", *[number] * len(NUMBERS))
     lines = printed(table, width)
     assert {word for line in lines for word in line} == {
         *("Queues", "queue", "default", number),
-        *" ".join(NUMBERS.values()).split(),
+        *" ".join(SHORT_HEADINGS).split(),
     }
     rows = [line[1:] for line in lines if line[:1] == ["default"]]
     assert sum(map(len, rows)) == len(NUMBERS)

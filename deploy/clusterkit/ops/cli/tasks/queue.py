@@ -31,7 +31,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     """
     from clusterkit.ops.remote import session
     from clusterkit.runtime.contract.pauses import Pause
-    from clusterkit.runtime.monitor.queues.overview import NUMBERS, read, shown
+    from clusterkit.runtime.monitor.queues.overview import NUMBERS, SHORT_HEADINGS, read, shown
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
@@ -40,7 +40,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     if as_json:
         print_json(overview)
         return
-    table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
+    table = new_table("Queues", "queue", *SHORT_HEADINGS, right=SHORT_HEADINGS, whole=("queue",))
     for queue in overview["queues"]:
         table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {shown('delayed', overview['delayed'])}")

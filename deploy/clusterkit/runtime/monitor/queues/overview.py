@@ -22,6 +22,8 @@ NUMBERS: Final = {
     "ready": "waiting", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
     "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
 }  # fmt: skip
+#: The headings on a terminal. With "waiting" for RabbitMQ's word, they would not fit in 80 columns.
+SHORT_HEADINGS: Final = tuple((NUMBERS | {"ready": "ready"}).values())
 _COLUMNS: Final = (
     "name,consumers,messages,messages_ready,messages_delayed,messages_unacknowledged,message_bytes,"
     "messages_details.avg_rate,message_stats.ack_details.avg_rate,effective_policy_definition"
