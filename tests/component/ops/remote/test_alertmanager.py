@@ -309,7 +309,7 @@ def test_a_receiver_that_refuses_is_reported_and_stops_the_heartbeat(
     start_prometheus([monitor])
     eventually(lambda: receivers.heartbeats, what="the heartbeat begins")
     told = "[FIRING] test: alerts do not reach the receiver slack"
-    eventually(lambda: told in [mail["Subject"] for mail in receivers.mails], what="another receiver is told")
+    eventually(lambda: told in [mail["Subject"] for mail in receivers.mails], what="the mail is received")
     assert on_this_host(port, WAIT_TIMEOUT) == [
         "an alert did not reach the receiver slack in the last 3 minutes"
     ]

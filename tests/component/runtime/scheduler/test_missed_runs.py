@@ -95,7 +95,7 @@ class Timeline:
         periodic_runs.flush(self.clients["worker"], 4 * 3_600)
 
     def run(self, minutes: int, state: State | None = State.SUCCESS, step: int = 5) -> None:
-        """Let time pass. Each task that is sent gets ``state``; with None, it stays in its queue."""
+        """Advance the clock. Each task that is sent gets ``state``; with None, it stays in its queue."""
         for _ in range(minutes // step):
             while self.scheduler and not self.scheduler.tick():  # Celery sends one task in each tick
                 self.clock.shift(0.01)

@@ -59,7 +59,7 @@ def _sources(settings: dict[str, Any], path: str) -> dict[str, SecretSource]:
 
 
 class Alerts(Model):
-    """Who is told of an alert. See [Set up alerts](../howto/alerts.md)."""
+    """The receivers of alerts. See [Set up alerts](../howto/alerts.md)."""
 
     slack: Secret | None = None
     """Source of the URL of a Slack incoming webhook, such as `{file: secrets.yml}`."""

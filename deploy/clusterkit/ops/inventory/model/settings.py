@@ -252,7 +252,7 @@ class Settings(Model):
     `administrator`. Passwords are generated."""
 
     single_sign_on: bool = False
-    """Let [a proxy with its own password](../howto/logins.md#use-single-sign-on) name the person in the
+    """Trust [a proxy with its own password](../howto/logins.md#use-single-sign-on) to name the person in the
     header `X-Forwarded-Email`. The email addresses in `logins` then have no password."""
 
     flower_certificate: SecretSource | None = None
@@ -323,7 +323,7 @@ class Settings(Model):
     default [follows each monitor's disk](limits.md#monitoring-and-logs). Requires `prometheus: true`."""
 
     alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
-    """Receivers of alerts; requires `prometheus: true`. Without a receiver, nobody is told."""
+    """Receivers of alerts; requires `prometheus: true`. Without a receiver, no alert is sent."""
 
     rabbitmq_packages: str = ""
     """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (a path as in

@@ -19,7 +19,7 @@ _limit: Final = types.SimpleNamespace(applies=False)
 
 
 def start() -> None:
-    """Let the soft time limit interrupt the task that is about to run."""
+    """Enable the soft time limit for the task that is about to run."""
     _handle_signal()
     _limit.applies = True
 
