@@ -126,6 +126,24 @@ def test_check_names_hosts_and_volumes_that_only_compose_has(shop: Path) -> None
     assert "compose-host" not in findings("local")
 
 
+@pytest.mark.parametrize(
+    ("source", "is_shared"),
+    [
+        (".", False),
+        ("${PWD}", False),
+        ("./src", False),
+        ("./src/shop/", False),
+        ("./media", True),
+        ("src", True),
+    ],
+)
+def test_a_mount_of_the_code_is_no_shared_volume(tmp_path: Path, source: str, *, is_shared: bool) -> None:
+    service = f"{{image: shop, volumes: ['{source}:/app:z'], command: %s}}"
+    compose = f"services:\n  web: {service % 'gunicorn'}\n  jobs: {service % 'celery -A shop worker'}\n"
+    write(tmp_path, **{"compose.yaml": compose, "src/shop/__init__.py": APP, "media/logo.png": ""})
+    assert bool(list(Project(tmp_path).shared_volumes())) is is_shared
+
+
 def test_a_new_clone_gets_its_secrets_again_and_no_image_gets_them(shop: Path) -> None:
     scaffold.init(shop)
     secrets = shop / "deploy/clusters/compose/secrets.yml"

@@ -69,7 +69,7 @@ class Service:
     env_files: dict[str, dict[str, str]] = field(default_factory=dict)
     """The variables of each file, by its path from the project's root."""
     volumes: dict[str, str] = field(default_factory=dict)
-    """Path in the container -> the volume's name, or the mounted folder."""
+    """Path in the container -> the volume's name, or the mounted folder. Mounts of code are omitted."""
     warnings: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
 
@@ -202,7 +202,7 @@ class Project:
         for source, target, *_ in (f"{scope.expand(volume)}:".split(":") for volume in definition.volumes):
             if source and target:
                 image.files.append((target, scope.path(source)))
-                if not os.path.isfile(scope.path(source)):  # noqa: PTH113 - Path raises for a private folder
+                if _may_hold_data(source, scope.path(source), service.folder):
                     service.volumes[target] = source.rstrip("/").replace(env_files.UNKNOWN, "$VARIABLE")
         image.workdir = scope.expand(definition.working_dir) or image.workdir
         image.files.insert(0, (image.workdir, service.folder))  # for code that was copied from another stage
@@ -286,6 +286,14 @@ class Project:
         for name, (value, origin) in scanner.exported.items():
             if not _OF_THE_IMAGE.fullmatch(name):
                 service.variables[name] = Variable(value, origin, _is_free_of(value, private))
+
+
+def _may_hold_data(source: str, path: Path, context: Path) -> bool:
+    """Return whether the volume ``source`` is neither a file nor the code that a release has anyway."""
+    if not source.startswith((".", "/")):  # a named volume
+        return True
+    is_code = context.is_relative_to(path) or any(path.glob("*.py")) or any(path.glob("*/__init__.py"))
+    return not (is_code or os.path.isfile(path))  # noqa: PTH113 - Path raises for a private folder
 
 
 def _seconds(duration: str) -> int:

@@ -173,7 +173,7 @@ def compose_host(_: Cluster, manifest: Manifest) -> Iterator[str]:
 def shared_volume(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Workers run from a copy of the code, so opening such a file raises `FileNotFoundError`.
 
-    Only `clusterkit check` and `init` read the Compose files. Accept the finding if a volume holds only code.
+    Only `clusterkit check` and `init` read the Compose files. Mounts of code, such as `.:/app`, do not count.
     """
     yield from manifest.get("shared_volumes", ())
 
