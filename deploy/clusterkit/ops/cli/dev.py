@@ -1,4 +1,4 @@
-"""The command ``clusterkit dev``, which restarts local workers whenever the app's source changes."""
+"""The commands that run the app's code: ``clusterkit dev`` and ``run``."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.console import live_stdout, stderr
-from clusterkit.ops.cli.options import AllowMissing, ClusterName, load
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 Source = Annotated[str, typer.Option("--app-source", help="Folder to run. Default: `app_source`.")]
+Command = Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="The program and its arguments.")]
 
 
 @locking
@@ -32,3 +33,23 @@ def dev(
     from clusterkit.ops.dev import session
 
     session.run(load(cluster, containers=True), source, live_stdout, stderr, allow_missing=allow_missing)
+
+
+def run(
+    command: Command,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    producer: Annotated[str, typer.Option(help="Whose login to use. Default: web, or else client.")] = "",
+) -> None:
+    """Run your web server or a script, connected to the local cluster.
+
+    The command gets your working copy, and the inventory's variables and secrets. Its packages come from the
+    active virtual environment, the project's .venv, or else the deployed release.
+
+    \b
+    Examples:
+      clusterkit run -- python manage.py runserver
+      clusterkit run --producer shop -- flask --app shop run
+    """
+    from clusterkit.ops.dev.producer import run
+
+    run(load_deployed(cluster, connects=False), producer, command, lambda line: typer.echo(line, err=True))

@@ -36,7 +36,7 @@ class Root(_Headed):
     """The group of `clusterkit`."""
 
     headings: ClassVar[dict[str, str]] = {
-        "Get started": "init, check, up, status, logs, dev, submit, flower, failed list, cluster release",
+        "Get started": "init, check, up, status, logs, run, dev, submit, flower, cluster release",
         "Operate": "cluster, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",

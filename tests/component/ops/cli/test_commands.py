@@ -87,6 +87,7 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "broker upgrade",
         "producer export client out",
         "producer rotate client",
+        "run -- true",
     ],
 )
 def test_commands_reject_undeployed_cluster_without_creating_secrets(

@@ -1,0 +1,57 @@
+"""`clusterkit run` and `clusterkit exec` on a Django project, whose settings need the inventory's secrets."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.clusters import storeproject
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster
+from tests.support.servers.postgres import Postgres
+
+pytestmark = [pytest.mark.gate, pytest.mark.redeploys(storeproject.SETTINGS)]
+SHELL = ("python", "manage.py", "shell", "--verbosity=0", "-c")
+SEND = "from orders import tasks; print('execute_from' in tasks.read.delay('manage.py').get(timeout=300))"
+
+
+@pytest.fixture(scope="module")
+def cluster(shared: LocalCluster, database: Postgres, writable: Path) -> LocalCluster:
+    return storeproject.deploy(shared, database, writable)
+
+
+def run(cluster: LocalCluster, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [BIN / "clusterkit", "run", "--cluster", cluster.directory, *words],
+        cwd=ROOT,
+        env=ENVIRONMENT | {"VIRTUAL_ENV": "", "CONDA_PREFIX": ""} | variables,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+        check=False,
+    )
+
+
+def test_run_sends_a_task_from_the_working_copy_whatever_broker_the_app_names(cluster: LocalCluster) -> None:
+    source = Path(cluster.model.app.location)
+    code = "import os; os.environ['CELERY_BROKER_URL'] = 'redis://old.invalid'; import store"
+    code += f"; print(store.__file__, store.celery_app.conf.broker_write_url.split(':')[1]); {SEND}"
+    done = run(cluster, "--", "python", "-m", "django", *SHELL[2:], code, SECRET_KEY="of the shell")
+    assert done.stdout == f"{source}/store/__init__.py //{cluster.name}.producer-web\nTrue\n", done.stderr
+    assert f"with the packages in {cluster.release_bin.parent}\n" in done.stderr
+    assert "your shell overrides the inventory's SECRET_KEY\n" in done.stderr
+
+
+def test_run_prefers_an_active_environment_with_celery(cluster: LocalCluster, tmp_path: Path) -> None:
+    (tmp_path / "lib/python3.13/site-packages/celery").mkdir(parents=True)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/python").symlink_to("/bin/sh")
+    done = run(cluster, "python", "-c", 'echo "$0"; exit 3', "it's $HOME", VIRTUAL_ENV=str(tmp_path))
+    assert (done.returncode, done.stdout) == (3, "it's $HOME\n"), done.stderr
+
+
+def test_run_connects_a_program_that_uses_the_library(cluster: LocalCluster) -> None:
+    code = f"import store; from clusterkit.runtime import configure; configure(store.celery_app); {SEND}"
+    done = run(cluster, "--producer", "client", "--", "python", "-m", "django", *SHELL[2:], code)
+    assert done.stdout == "True\n", done.stderr
