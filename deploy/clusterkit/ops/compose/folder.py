@@ -126,6 +126,9 @@ def edits(folder: Path, files: Mapping[str, bytes]) -> Edits:
 
 def write(folder: Path, files: Mapping[str, bytes], debian: str, keep: list[str] | None = None) -> None:
     """Write ``files`` except those in ``keep``, delete those that are obsolete, and record their digests."""
+    for name in (EXPORT_RECORD, f"{SECRETS}/{EXPORT_RECORD}", *files):
+        if name not in (keep or ()) and not _is_inside(folder, name):
+            raise BadInputError(f"{folder / name} leads through a symbolic link", next_step="remove the link")
     obsolete = _digests(folder).keys() - files.keys()
     durable.make_directory(folder / SECRETS, 0o700)
     (folder / SECRETS).chmod(0o700)
@@ -150,7 +153,13 @@ def debian_of(folder: Path) -> ComposeRelease | None:
 def _digests(folder: Path) -> dict[str, str]:
     digests = _record(folder).get("files", {}) | _record(folder / SECRETS).get("files", {})
     # A record can come from Git, and `write` deletes what it lists.
-    return {name: digests[name] for name in digests if not {"/", ".."} & set(Path(name).parts)}
+    return {name: digests[name] for name in digests if _is_inside(folder, name) and (folder / name).is_file()}
+
+
+def _is_inside(folder: Path, name: str) -> bool:
+    """Return whether the path ``name`` leads into ``folder``, without `..` and symbolic links."""
+    path = folder.resolve() / name
+    return path == Path(os.path.realpath(path)) and folder.resolve() in path.parents
 
 
 def _record(folder: Path) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import json
 import stat
@@ -269,6 +270,28 @@ def test_a_second_export_keeps_an_edit_or_refuses_to_replace_it(tmp_path: Path) 
     with pytest.raises(PreflightError) as caught:
         export._edits_to_keep(tmp_path, {"compose.yaml": b"2", "own": b"2"})
     assert set(caught.value.problems) == {str(tmp_path / name) for name in (*files, "own")}
+
+
+@pytest.mark.parametrize("name", ["../own", "{top}/own", "/{top}/own", "link/own", "secrets", "."])
+def test_an_edited_record_deletes_nothing_outside_of_the_export(tmp_path: Path, name: str) -> None:
+    target = tmp_path / "cluster"
+    folder.write(target, {}, "trixie")
+    (target / "link").symlink_to(tmp_path)
+    (tmp_path / "own").touch()
+    record = {"files": {name.format(top=tmp_path): hashlib.sha256().hexdigest()}}
+    (target / app_project.EXPORT_RECORD).write_text(json.dumps(record))
+    folder.write(target, {}, "trixie", export._edits_to_keep(target, {}))
+    assert (tmp_path / "own").exists()
+
+
+@pytest.mark.parametrize("name", ["secrets", "images", app_project.EXPORT_RECORD])
+def test_an_export_writes_nothing_through_a_symbolic_link(tmp_path: Path, name: str) -> None:
+    for each in ("cluster", "own"):
+        (tmp_path / each).mkdir()
+    (tmp_path / "cluster" / name).symlink_to(tmp_path / "own" / ("new" if name.startswith(".") else ""))
+    with pytest.raises(BadInputError, match="symbolic link"):
+        folder.write(tmp_path / "cluster", {"secrets/a": b"", "images/a": b""}, "trixie")
+    assert not list((tmp_path / "own").iterdir())
 
 
 def test_export_refuses_a_folder_with_other_files_passwords_or_debian(
