@@ -93,6 +93,14 @@ def translate(project: Project, app: str) -> Translation:
     result.omitted += [
         f"{place}: `{text}`; run it yourself, or in `hooks`" for text, place in migrations.items()
     ]
+    result.omitted += [
+        f"{place}: a command of `{service.name}` that may run Celery; if it does, add its worker node by hand"
+        for service in project.files[files[0]]
+        if all(
+            command.name != "flower" for command in service.commands
+        )  # those often wait with `celery inspect`
+        for place in service.unread
+    ]
     commands = [(service, command) for service in project.files[files[0]] for command in service.commands]
     apps = {
         _app(service, command): command.place for service, command in commands if command.name == "worker"

@@ -20,8 +20,10 @@ _SECRET_NAME: Final = re.compile(
 _SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\d)[a-z\d]{16}", re.IGNORECASE)
 #: Values that reveal nothing.
 SWITCH: Final = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
-#: `$$`, `$NAME`, or `${NAME}` with an optional operator, whose argument may hold another reference.
-_REFERENCE: Final = re.compile(r"\$\$|\$([A-Za-z_]\w*)|\$\{(\w+)(?:(:?)([-=?])((?:[^{}]|\{[^{}]*\})*))?\}")
+#: Text with matching braces, up to eight levels deep.
+_BALANCED: Final = r"(?:[^{}]|\{" * 8 + r"[^{}]*" + r"\})*" * 8
+#: `$$`, `$NAME`, `${NAME}` with an optional operator and its argument, or another form, as in `${NAME%.*}`.
+_REFERENCE: Final = re.compile(rf"\$\$|\$([A-Za-z_]\w*)|\$\{{(?:(\w+)(?:(:?)([-=?+])({_BALANCED}))?\}})?")
 #: Stands for a value that only running the project would reveal. No variable can contain this character.
 UNKNOWN: Final = "\0"
 
@@ -33,10 +35,12 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
         bare, braced, colon, operator, default = match.groups()
         if match[0] == "$$":
             return "$"
-        name = bare or braced
-        if name in variables and (variables[name] or not colon):
-            return variables[name]
-        return expand(default, variables) if operator in {"-", "="} else UNKNOWN
+        current = variables.get(bare or braced)
+        if current is None or (colon and not current):
+            return (
+                "" if operator == "+" else expand(default, variables) if operator in {"-", "="} else UNKNOWN
+            )
+        return expand(default, variables) if operator == "+" and UNKNOWN not in current else current
 
     return _REFERENCE.sub(value, text)
 
@@ -63,12 +67,14 @@ def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
         number = line + source.removesuffix(source.lstrip()).count("\n")  # ``source`` starts with blank lines
         if is_invalid or "\0" in source:
             raise ValueError(f"{path}:{number}: invalid line: write NAME=value")
-        if name is None or value is None:
+        if name is None or (value is None and name not in earlier):
             continue
-        if source.partition("=")[2].lstrip().startswith("'"):
-            values[name] = value
-        else:
-            values[name] = expand(value, {**os.environ, **earlier, **values})
+        # python-dotenv decodes `\\` in single quotes too, and does not know `\$`.
+        quote = source.partition("=")[2].lstrip()[:1]
+        escapes = {"'": (r"\\", r"\\\\"), '"': (r"\$", "$$")}.get(quote, ("", ""))
+        escaped = "".join(escapes[1] if part == escapes[0] else part for part in re.split(r"(\\.)", source))
+        decoded = f"${name}" if value is None else next(parser.parse_stream(io.StringIO(escaped))).value or ""
+        values[name] = decoded if quote == "'" else expand(decoded, {**os.environ, **earlier, **values})
         if UNKNOWN in values[name]:  # Compose would drop that part of a password, and python-dotenv keep it
             raise ValueError(
                 f"{path}:{number}: {name} refers to an unset variable: set it, or use single quotes for a `$`"

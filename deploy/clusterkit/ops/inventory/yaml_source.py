@@ -58,13 +58,14 @@ class Document:
     positions: dict[KeyPath, Position] = field(default_factory=dict)
     problems: tuple[Problem, ...] = ()
     encrypted: bool = False
+    tags: dict[KeyPath, str] = field(default_factory=dict)
 
 
 def read(file: Path, *, as_text: bool = False) -> Document:
     """Parse ``file``. Errors are returned in ``Document.problems`` instead of being raised.
 
     An Ansible Vault file is not decrypted: its document has no data and ``encrypted`` is true.
-    With ``as_text``, every scalar but null stays a string, and custom tags and duplicate keys are ignored.
+    With ``as_text``, every scalar but null stays a string, whatever its tag, and a key may be repeated.
     """
     try:
         text = file.read_text(encoding="utf-8")
@@ -83,7 +84,7 @@ def read(file: Path, *, as_text: bool = False) -> Document:
     builder = _Builder(file, as_text=as_text)
     builder.positions[()] = Position(file)
     data = None if node is None else builder.build(node, ())
-    return Document(file, data, builder.positions, tuple(builder.problems))
+    return Document(file, data, builder.positions, tuple(builder.problems), tags=builder.tags)
 
 
 def format_path(path: KeyPath) -> str:
@@ -125,12 +126,14 @@ class _Builder:
         self.file = file
         self._as_text = as_text
         self.positions: dict[KeyPath, Position] = {}
+        self.tags: dict[KeyPath, str] = {}
         self.problems: list[Problem] = []
         self._scalars = yaml.constructor.SafeConstructor()
         self._open: list[yaml.Node] = []
 
     def build(self, node: yaml.Node, path: KeyPath) -> Any:
         self.positions.setdefault(path, self._position(node))
+        self.tags[path] = node.tag
         if any(node is parent for parent in self._open):
             self._report(node, path, "contains an alias of itself")
             return None
@@ -151,7 +154,7 @@ class _Builder:
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
         if self._as_text:
-            return None if node.tag in {f"{_STANDARD_TAGS}null", "!reset"} else node.value
+            return None if node.tag == f"{_STANDARD_TAGS}null" else node.value
         try:
             value = self._scalars.construct_object(node)
         except (yaml.YAMLError, ValueError) as error:  # such as the date 2025-02-30

@@ -393,11 +393,70 @@ def test_omits_a_worker_that_depends_on_a_condition(tmp_path: Path, script: str)
     assert "cannot tell if the service `a` or `b` starts it" in found.declared.omitted[0]
 
 
-def test_names_what_depends_on_the_arguments_of_a_script(tmp_path: Path) -> None:
-    script = 'export ROLE=$1\ncelery -A shop worker "$@"'
+def test_names_what_depends_on_arguments_that_a_script_changes(tmp_path: Path) -> None:
+    script = 'export ROLE=$1; shift\ncelery -A shop worker "$@"'
     declared = detect(project(tmp_path, "jobs: {command: ./run -c 2}", run=script)).declared
     assert declared.omitted[0] == "run:2: options in a variable"
     assert not declared.environment
+
+
+@pytest.mark.parametrize(
+    ("command", "script"),
+    [
+        ("./run -Q celery", 'exec celery -A shop worker "$@"'),
+        ("./run worker -Q celery", 'celery -A shop "${@}"'),
+        ("./run celery", 'celery -A shop worker -Q "$1"'),
+        ("./run", "celery -A shop worker -Q ${1:-celery}"),
+        ("gosu celery ./run", "celery -A shop worker -Q celery"),
+        ("./run", "PROGRAM=/venv/bin/celery\nrm -f celery.pid\n$PROGRAM -A shop worker -Q celery"),
+        ("./run celery -A shop worker -Q celery", '>&2 echo "start the celery worker"\nexec "$@"'),
+    ],
+)
+def test_follows_a_script_and_its_arguments(tmp_path: Path, command: str, script: str) -> None:
+    found = detect(project(tmp_path, f"jobs: {{command: {command}}}", run=f"export MODE=live\n{script}"))
+    assert found.nodes() == [{"name": "jobs", "queues": ["celery"]}]
+    assert found.declared.environment == {"MODE": "live"}
+    assert not [line for line in found.declared.omitted if line.startswith(("run:", "compose.yaml:"))]
+
+
+@pytest.mark.parametrize(
+    ("service", "script", "place"),
+    [
+        ("b: {command: ./absent.sh -Q celery}", "", "compose.yaml:3"),
+        ("b: {command: /start-celeryworker}", "", "compose.yaml:3"),
+        ("b: {command: ./run}", "sleep 1\ncelery multi start 2 -A shop", "run:2"),
+        ("b: {command: ./run}", "celery -A shop worker -Q", "run:1"),
+        ("b: {command: ./run}", "$PROGRAM -A shop worker", "run:1"),
+        ("b: {command: ./run}", "su -c 'celery -A shop\n worker'", "run:1"),
+        ("mail-worker: {image: shop}", "", "compose.yaml:3"),
+    ],
+)
+def test_names_a_command_that_gives_no_node(tmp_path: Path, service: str, script: str, place: str) -> None:
+    found = detect(project(tmp_path, f"a: {{command: celery -A shop worker}}\n{service}", run=script))
+    assert [line.partition(": a command of ")[0] for line in found.declared.omitted] == [place]
+
+
+def test_a_worker_gets_only_the_variables_of_dotenv_that_it_names(tmp_path: Path) -> None:
+    service = "a: {command: celery -A shop worker, env_file: app.env, environment: [MAIL_KEY, 'B=${B}']}"
+    files = {".env": "MAIL_KEY=hidden\nB=b\nHOST=h\nWEB_SECRET=web", "app.env": "URL=x://$HOST"}
+    scaffold.init(project(tmp_path, service, **files))
+    environment = app_environment.load(loader.load("local", tmp_path))
+    assert environment.of("worker-a") == {"MAIL_KEY": "hidden", "B": "b", "URL": "x://h"}
+
+
+def test_names_what_it_cannot_evaluate(tmp_path: Path) -> None:
+    service = (
+        "a:\n  command: ./run\n  env_file: [{path: raw.env, format: raw}]\n"
+        "  build: {dockerfile_inline: FROM python}\n  environment: {A: '${A:?set it}'}"
+    )
+    project(tmp_path, service, run="export B=${HOME%/*}\ncelery -A shop worker", **{"raw.env": "C='c'"})
+    with (tmp_path / "compose.yaml").open("a") as file:
+        file.write("\ninclude: [absent.yaml]")
+    found = detect(tmp_path)
+    assert not found.declared.environment | found.declared.secrets
+    for text in (":5: `build.dockerfile_inline`", "raw.env: its variables", ":6: A, ", "run:1: B, "):
+        assert text in "\n".join(found.declared.omitted)
+    assert "continuing without absent.yaml" in found.warnings[0]
 
 
 @pytest.mark.parametrize("name", ["local", "compose"])

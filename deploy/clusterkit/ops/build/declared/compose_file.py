@@ -1,26 +1,39 @@
-"""Read the services of Compose files. `docker compose config` would need Docker, and give no line numbers."""
+"""Evaluate Compose files. `docker compose config` would need Docker, and give no line numbers."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
-from pathlib import Path  # noqa: TC003 - pydantic reads the annotation
-from typing import Annotated, Any
+from dataclasses import dataclass, replace
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
 
-from pydantic import BaseModel, BeforeValidator, ValidationError
+from pydantic import BaseModel, BeforeValidator, ValidationError, ValidationInfo, model_validator
 
-from clusterkit.ops.inventory import yaml_source
+from clusterkit.ops.inventory import env_files, yaml_source
+from clusterkit.ops.inventory.yaml_source import Document  # noqa: TC001
+
+_Keys = dict[str, Any]
+_Model = TypeVar("_Model", bound=BaseModel)
 
 
-def _mapping(value: Any) -> Any:
+def _mapping(value: Any, info: ValidationInfo) -> Any:
     """Accept a list of `NAME=value`. A name without a value refers to the variable of that name."""
     if isinstance(value, list):
         parts = (str(item).partition("=") for item in value)
         value = {name: text if equals else None for name, equals, text in parts}
     if isinstance(value, dict):
-        return {name: f"${{{name}}}" if text is None else text for name, text in value.items()}
+        known = dict.fromkeys(value, env_files.UNKNOWN) | (info.context or {})
+        return {name: known[name] if text is None else text for name, text in value.items()}
     return value
+
+
+def _networks(value: Any) -> Any:
+    named = dict.fromkeys(map(str, value)) if isinstance(value, list) else value
+    return {name: options or {} for name, options in named.items()} if isinstance(named, dict) else value
 
 
 def _short_for(key: str) -> BeforeValidator:
@@ -31,6 +44,7 @@ def _volume(value: Any) -> Any:
     return f"{value.get('source', '')}:{value.get('target')}" if isinstance(value, dict) else value
 
 
+_LISTED = BeforeValidator(lambda value: [value] if isinstance(value, str) else value)
 _Variables = Annotated[dict[str, str], BeforeValidator(_mapping)]
 _Command = Annotated[
     str | None,
@@ -38,7 +52,7 @@ _Command = Annotated[
 ]
 
 
-class _Build(BaseModel):
+class _Build(BaseModel, extra="allow"):
     context: str = "."
     dockerfile: str = "Dockerfile"
     target: str = ""
@@ -48,6 +62,7 @@ class _Build(BaseModel):
 class _EnvFile(BaseModel):
     path: str
     required: bool = True
+    format: str = ""
 
 
 class _Extends(BaseModel):
@@ -55,12 +70,25 @@ class _Extends(BaseModel):
     file: str = ""
 
 
-class Definition(BaseModel):
-    """The keys of a Compose service that concern the app, before interpolation."""
+class _Include(BaseModel):
+    path: Annotated[list[str], _LISTED]
+    project_directory: str = ""
+    env_file: Annotated[list[str], _LISTED] = []
 
-    folder: Path
-    places: dict[str, str]
-    """`file:line` of each key, of each `environment.NAME` and `args.NAME`, and of the service under ""."""
+
+class _File(BaseModel):
+    include: list[Annotated[_Include, _short_for("path")]] | None = None
+    services: dict[str, dict[str, Any] | None] | None = None
+
+
+class Definition(BaseModel, extra="allow"):
+    """A Compose service after interpolation. Its relative paths start at ``folder``."""
+
+    folder: Path = Path()
+    places: dict[str, str] = {}
+    """`file:line` of each key, of each of `texts`, and of the service under ""."""
+    is_literal: dict[str, bool] = {}
+    """For each of `texts`, whether it is independent of `.env`."""
     image: str = ""
     build: Annotated[_Build | None, _short_for("context")] = None
     extends: Annotated[_Extends | None, _short_for("service")] = None
@@ -71,39 +99,22 @@ class Definition(BaseModel):
     hostname: str = ""
     stop_grace_period: str = ""
     profiles: list[str] = []
+    links: list[str] = []
+    networks: Annotated[dict[str, dict[str, Any]], BeforeValidator(_networks)] = {}
     environment: _Variables = {}
-    env_file: Annotated[
-        list[Annotated[_EnvFile, _short_for("path")]],
-        BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
-    ] = []
+    env_file: Annotated[list[Annotated[_EnvFile, _short_for("path")]], _LISTED] = []
     volumes: list[Annotated[str, BeforeValidator(_volume)]] = []
 
-    def over(self, base: Definition | None) -> Definition:
-        """Return this service merged into ``base``, as an override file or `extends` does."""
-        if base is None:
-            return self
-        merged = _merged(base.seen_from(self.folder), self.model_dump(exclude_unset=True))
-        return Definition.model_validate(merged)
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_empty_keys(cls, keys: _Keys) -> _Keys:
+        return {key: keys[key] for key in keys if keys[key] is not None or key in {"command", "entrypoint"}}
 
-    def seen_from(self, folder: Path) -> dict[str, Any]:
-        """Return the keys that are set, with their relative paths starting at ``folder``."""
-
-        def moved(path: str) -> str:
-            is_fixed = folder == self.folder or re.match(r"[/~]|\$\{?PWD\b", path)
-            return path if is_fixed else f"./{os.path.relpath(self.folder, folder)}/{path}"
-
-        keys = self.model_dump(exclude_unset=True)
-        if self.build:
-            keys["build"]["context"] = moved(self.build.context)
-        for entry in keys.get("env_file", ()):
-            entry["path"] = moved(entry["path"])
-        return keys | {"volumes": [moved(text) if text.startswith(".") else text for text in self.volumes]}
-
-
-def _merged(base: Any, own: Any) -> Any:
-    if isinstance(base, dict) and isinstance(own, dict):
-        return base | {key: _merged(base.get(key), value) for key, value in own.items()}
-    return base + own if isinstance(base, list) else own
+    def texts(self) -> dict[str, str]:
+        """Return the values that may hold a secret, by their keys in ``places``."""
+        texts = self.model_dump(include={"entrypoint", "command"}, exclude_none=True)
+        texts |= {f"build.{name}": text for name, text in (self.build or _Build()).args.items()}
+        return texts | {f"environment.{name}": text for name, text in self.environment.items()}
 
 
 def find(root: Path) -> list[list[Path]]:
@@ -128,71 +139,117 @@ def _rank(path: Path) -> tuple[object, ...]:
     return len(path.parts), not is_default, not re.search("dev|local", path.stem), path.stem, path
 
 
-def read(
-    file: Path, root: Path, parents: tuple[Path, ...] = (), folder: Path | None = None
-) -> dict[str, Definition]:
-    """Return the services of ``file``, whose relative paths start at ``folder`` or else at its own.
+@dataclass
+class Reader:
+    """Evaluates the files of a Compose project in ``folder``. What it cannot read adds to ``warnings``."""
 
-    Raises:
-        ValueError: the file is malformed. The message has the file and line.
-    """
-    document = yaml_source.read(file, as_text=True)
-    name = os.path.relpath(file, root)
+    root: Path
+    folder: Path
+    warnings: list[str]
+    variables: dict[str, str]
+    """Those for interpolation. The shell's variables are left out, since they do not last."""
+    parents: tuple[Path, ...] = ()
+    """The files and services that led here through `include` and `extends`."""
 
-    def place(*path: str | int) -> str:
-        return (
-            f"{name}:{document.positions[path].line or 1}"
-            if path in document.positions
-            else place(*path[:-1])
-        )
+    def read(self, files: list[Path], dotenvs: list[Path] | None = None) -> dict[str, Definition]:
+        """Return the services of ``files``, merged as by `docker compose -f ... -f ...`."""
+        outer = self.variables
+        for path in dotenvs or filter(Path.is_file, [self.folder / ".env"]):
+            try:
+                self.variables = self.variables | env_files.read(path, self.variables) | outer
+            except ValueError as error:
+                self.warnings.append(str(error))
+        services: _Keys = {}
+        for file in files:
+            try:
+                document, content = self._parse(file)
+                added = self._included(file, content.include or [])
+                added |= {name: self._service(document, name) for name in content.services or ()}
+                services = _merged(services, added, document, "services")
+            except ValueError as error:
+                self.warnings.append(f"{error}; continuing without {os.path.relpath(file, self.root)}")
+        return {name: Definition(**{"folder": self.folder} | keys) for name, keys in services.items()}
 
-    for problem in document.problems:
-        raise ValueError(f"{name}:{problem.position.line or 1}: {problem.message}")
-    entries = document.data.get("services") or {} if isinstance(document.data, dict) else {}
-    if not isinstance(entries, dict):
-        raise ValueError(f"{place('services')}: services must be a mapping")  # noqa: TRY004 - bad input
-    services = {}
-    for service, entry in entries.items():
-        path = ("services", service)
-        if not isinstance(entry, dict):
-            raise ValueError(f"{place(*path)}: the service {service} must be a mapping")  # noqa: TRY004
-        keys = {key: value for key, value in entry.items() if value is not None}
+    def _place(self, document: Document, *path: str | int) -> str:
+        if path and path not in document.positions:
+            return self._place(document, *path[:-1])
+        return f"{os.path.relpath(document.file, self.root)}:{document.positions[path].line if path else 1}"
+
+    def _parse(self, file: Path) -> tuple[Document, _File]:
+        document = yaml_source.read(file, as_text=True)
+        for problem in document.problems:
+            name = os.path.relpath(file, self.root)
+            raise ValueError(f"{name}:{problem.position.line or 1}: {problem.message}")
+        return document, self._valid(_File, document)
+
+    def _valid(self, model: type[_Model], document: Document, *path: str) -> _Model:
+        """Return the value at ``path``, after interpolation."""
+        data = _expanded(reduce(getitem, path, document.data), self.variables, document, *path)
         try:
-            services[service] = Definition.model_validate(
-                keys | {"folder": folder or file.parent, "places": {}}
-            )
+            return model.model_validate(data if isinstance(data, dict) else {}, context=self.variables)
         except ValidationError as error:
-            key = error.errors()[0]["loc"][0]
-            raise ValueError(f"{place(*path, key)}: the service {service} has an invalid `{key}`") from None
-        definition = services[service]
-        definition.places = {key: place(*path, key) for key in ("", *keys)}
-        for key in definition.environment:
-            definition.places[f"environment.{key}"] = place(*path, "environment")
-        arguments = definition.build.args if definition.build else {}
-        definition.places |= {f"args.{key}": place(*path, "build") for key in arguments}
-    for service, definition in services.items():
-        if extends := definition.extends:
-            other = (file.parent / extends.file).resolve() if extends.file else file
-            bases = services if other in {file, *parents} else read(other, root, (*parents, file))
-            services[service] = definition.over(bases.get(extends.service))
-    return _included(document, root, parents) | services
+            keys = (*path, *error.errors()[0]["loc"])[:3]
+            raise ValueError(f"{self._place(document, *keys)}: `{keys[-1]}` is invalid") from None
+
+    def _included(self, file: Path, entries: list[_Include]) -> _Keys:
+        services: dict[str, Definition] = {}
+        parents = (*self.parents, file.resolve())
+        for entry in entries:
+            files = [absolute(self.folder, name) for name in entry.path]
+            if files and not any(_is_exported(path) or path.resolve() in parents for path in files):
+                folder = absolute(self.folder, entry.project_directory or str(files[0].parent))
+                dotenvs = [absolute(self.folder, name) for name in entry.env_file]
+                services |= replace(self, folder=folder, parents=parents).read(files, dotenvs)
+        return {name: service.model_dump(exclude_unset=True) for name, service in services.items()}
+
+    def _service(self, document: Document, name: str) -> _Keys:
+        """Return the keys that a service sets or extends, with absolute paths."""
+        path = ("services", name)
+        parents = (*self.parents, document.file.resolve() / name)
+        if path not in document.positions or parents[-1] in self.parents:
+            raise ValueError(f"{self._place(document, *path)}: cannot extend the service {name}")
+        service = self._valid(Definition, document, *path)
+        literal = replace(self, variables={})._valid(Definition, document, *path).texts()  # noqa: SLF001
+        service.is_literal = {key: literal.get(key) == text for key, text in service.texts().items()}
+        keys = ("", *service.model_fields_set, *service.is_literal)
+        service.places = {key: self._place(document, *path, key.partition(".")[0]) for key in keys}
+        if service.build and "context" in service.build.model_fields_set:
+            service.build.context = str(absolute(self.folder, service.build.context))
+        for env_file in service.env_file:
+            env_file.path = str(absolute(self.folder, env_file.path))
+        service.volumes = [f"{self.folder}/{each}" if each[:1] == "." else each for each in service.volumes]
+        base = {}
+        if extends := service.extends:
+            file = absolute(self.folder, extends.file) if extends.file else document.file
+            reader = replace(self, folder=file.parent if extends.file else self.folder, parents=parents)
+            base = reader._service(self._parse(file)[0], extends.service)  # noqa: SLF001
+        return _merged(base, service.model_dump(exclude_unset=True), document, *path)
 
 
-def _included(document: yaml_source.Document, root: Path, parents: tuple[Path, ...]) -> dict[str, Definition]:
-    file = document.file
-    services: dict[str, Definition] = {}
-    includes = document.data.get("include") if isinstance(document.data, dict) else None
-    for entry in includes if isinstance(includes, list) else ():
-        options = entry if isinstance(entry, dict) else {"path": entry}
-        names = options["path"] if isinstance(options.get("path"), list) else [options.get("path")]
-        files = [(file.parent / str(name)).resolve() for name in names]
-        if not files or any(
-            not path.is_file() or path in {file, *parents} or _is_exported(path) for path in files
-        ):
-            continue
-        # The paths in all files of one entry start at the same folder.
-        folder = file.parent / str(options.get("project_directory") or files[0].parent)
-        for other in files:
-            for name, definition in read(other, root, (*parents, file), folder).items():
-                services[name] = definition.over(services.get(name))
-    return services
+def absolute(folder: Path, text: str) -> Path:
+    """Return the path ``text``, starting at ``folder``."""
+    return Path(os.path.normpath(folder / text.replace(env_files.UNKNOWN, "$VARIABLE")))
+
+
+def _expanded(data: Any, variables: dict[str, str], document: Document, *path: str) -> Any:
+    """Interpolate ``data``, which is at ``path`` in ``document``, and drop the keys that it resets."""
+    if isinstance(data, dict):
+        kept = (key for key in data if document.tags.get((*path, key)) != "!reset")
+        return {key: _expanded(data[key], variables, document, *path, key) for key in kept}
+    if isinstance(data, list):
+        return [_expanded(value, variables, document, *path) for value in data]
+    return env_files.expand(data, variables) if isinstance(data, str) else data
+
+
+def _merged(base: _Keys, own: _Keys, document: Document, *path: str) -> _Keys:
+    """Merge ``own``, which is at ``path`` in ``document``, into ``base``: unite mappings and append lists."""
+    merged = {
+        key: base[key] for key in base if document.tags.get((*path, key)) not in {"!override", "!reset"}
+    }
+    for key, value in own.items():
+        before = merged.get(key)
+        if isinstance(before, dict) and isinstance(value, dict):
+            merged[key] = _merged(before, value, document, *path, key)
+        else:
+            merged[key] = before + value if isinstance(before, list) and isinstance(value, list) else value
+    return merged

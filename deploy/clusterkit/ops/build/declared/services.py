@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from dataclasses import dataclass, field
@@ -15,6 +16,8 @@ from clusterkit.ops.inventory import env_files
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from clusterkit.ops.build.declared.compose_file import Definition
+
 #: Variables that describe an image or its build, not the app.
 _OF_THE_IMAGE: Final = re.compile(
     r"(PYTHON|PIP|UV_|POETRY_|LC_|LANG(UAGE)?$|DEBIAN_|VIRTUAL_ENV).*|PATH|HOME|USER"
@@ -23,7 +26,7 @@ _OF_THE_IMAGE: Final = re.compile(
 _REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
 #: Keys of a Compose service that do not change how tasks run, or whose job the cluster does by itself.
 _COVERED: Final = re.compile(
-    r"|x-.*|(environment|args)\..*|depends_on|restart|init|tty|stdin_open|networks|links|expose|pull_policy"
+    r"(build\.)?x-.*|depends_on|restart|init|tty|stdin_open|expose|pull_policy|build\.(cache_.*|tags|labels)"
 )
 
 
@@ -33,22 +36,6 @@ class Variable(NamedTuple):
     value: str
     place: str
     is_public: bool
-
-
-class _Scope(NamedTuple):
-    """A Compose file's folder and its `.env`. The shell's variables are left out, since they do not last."""
-
-    folder: Path
-    dotenv: dict[str, str]
-
-    def expand(self, text: str) -> str:
-        return env_files.expand(text, {"PWD": ".", **self.dotenv})
-
-    def is_literal(self, text: str) -> bool:
-        return self.expand(text) == env_files.expand(text, {})
-
-    def path(self, text: str) -> Path:
-        return Path(os.path.normpath(self.folder / self.expand(text).replace(env_files.UNKNOWN, "$VARIABLE")))
 
 
 @dataclass
@@ -70,8 +57,11 @@ class Service:
     """The variables of each file, by its path from the project's root."""
     volumes: dict[str, str] = field(default_factory=dict)
     """Path in the container -> the volume's name, or the mounted folder. Mounts of code are omitted."""
+    networks: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)
+    """The places that seem to run Celery, but gave no command."""
 
     @property
     def is_worker(self) -> bool:
@@ -138,28 +128,25 @@ class Project:
             name, _, command = line.partition(":")
             service = Service(name.strip(), self.root, dockerfile.Image(files=[("/", self.root)]))
             if (self.root / ".env").is_file():  # as `heroku local` and foreman do
-                self._add_env_file(service, self.root / ".env")
+                self._add_env_file(service, self.root / ".env", {})
             self._scan(service, command, f"Procfile:{number}", is_public=True)
             yield service
 
     def _compose(self, files: list[Path]) -> list[Service]:
-        definitions: dict[str, compose_file.Definition] = {}
-        for file in files:
-            try:
-                for name, definition in compose_file.read(file, self.root).items():
-                    definitions[name] = definition.over(definitions.get(name))
-            except ValueError as error:
-                self.warnings.append(f"{error}; continuing without {self._name(file)}")
+        folder = files[0].parent.absolute()
+        reader = compose_file.Reader(self.root, folder, self.warnings, {"PWD": str(folder)})
+        definitions = reader.read(files)
         builds = {each.image: each for each in definitions.values() if each.image and each.build}
         for name, definition in definitions.items():
             if not definition.build and (builder := builds.get(definition.image)):
                 definition.build = builder.build
-                definition.places |= {
-                    key: at for key, at in builder.places.items() if key.startswith("args.")
-                }
+                definition.places = builder.places | definition.places
+                definition.is_literal = builder.is_literal | definition.is_literal
             self.hosts |= {name, definition.container_name, definition.hostname, "host.docker.internal"}
+            self.hosts.update(link.rpartition(":")[2] for link in definition.links)
+            self.hosts.update(*(map(str, each.get("aliases") or ()) for each in definition.networks.values()))
         self.hosts.discard("localhost")
-        services = [self._service(name, definition) for name, definition in definitions.items()]
+        services = [self._service(name, each, reader.variables) for name, each in definitions.items()]
         # Services may share a script that has a branch for each. Their names then tell who runs which.
         for role in ("worker", "beat", "flower", "celery"):
             owners = [service for service in services if role in service.name.lower()]
@@ -171,93 +158,88 @@ class Project:
                     service.commands = [each for each in service.commands if each.place not in owned]
         return services
 
-    def _service(self, name: str, definition: compose_file.Definition) -> Service:
-        folder = definition.folder
+    def _service(self, name: str, definition: Definition, dotenv: dict[str, str]) -> Service:
         places = definition.places
+        folder = definition.folder
         service = Service(name, folder, dockerfile.Image(definition.image), places.get("image", ""))
-        dotenv = self._read_env_file(service, folder / ".env") if (folder / ".env").is_file() else {}
-        scope = _Scope(folder, dotenv)
         selected = {name.strip() for name in dotenv.get("COMPOSE_PROFILES", "").split(",")}
         service.is_enabled = not definition.profiles or not selected.isdisjoint(["*", *definition.profiles])
-        unread = places.keys() - compose_file.Definition.model_fields.keys()
-        if seconds := _seconds(scope.expand(definition.stop_grace_period)):
+        service.networks = list(definition.networks) or ["default"]
+        unread = set(definition.model_extra or ())
+        if seconds := _seconds(definition.stop_grace_period):
             service.grace_period = (seconds, places["stop_grace_period"])
         elif definition.stop_grace_period:
             unread.add("stop_grace_period")
-        service.omitted += [
-            f"{places[key]}: `{key}`" for key in sorted(unread) if not _COVERED.fullmatch(key)
-        ]
         if build := definition.build:
-            service.folder = scope.path(build.context)
-            file = scope.path(f"{build.context}/{build.dockerfile}")
+            unread.update(f"build.{key}" for key in build.model_extra or ())
+            service.folder = definition.folder / build.context
+            file = compose_file.absolute(service.folder, build.dockerfile)
             service.image_place = self._name(file)
-            arguments = {key: scope.expand(text) for key, text in build.args.items()}
-            arguments = {key: value for key, value in arguments.items() if value != env_files.UNKNOWN}
+            arguments = {key: value for key, value in build.args.items() if value != env_files.UNKNOWN}
             try:
-                service.image = dockerfile.read(file, service.folder, scope.expand(build.target), arguments)
+                service.image = dockerfile.read(file, service.folder, build.target, arguments)
             except OSError as error:
                 service.warnings.append(f"{service.image_place} cannot be read: {error.strerror}")
-        self._add_variables(service, definition, scope)
+        unread = {key for key in unread if not _COVERED.fullmatch(key)}
+        service.omitted += [f"{places[key.partition('.')[0]]}: `{key}`" for key in sorted(unread)]
+        self._add_variables(service, definition, dotenv)
         image = service.image
-        for source, target, *_ in (f"{scope.expand(volume)}:".split(":") for volume in definition.volumes):
+        mounts = (f"{text}:".split(":") for text in definition.volumes)
+        for target, source in {target: source for source, target, *_ in mounts}.items():
             if source and target:
-                image.files.append((target, scope.path(source)))
-                if _may_hold_data(source, scope.path(source), service.folder):
-                    service.volumes[target] = source.rstrip("/").replace(env_files.UNKNOWN, "$VARIABLE")
-        image.workdir = scope.expand(definition.working_dir) or image.workdir
+                path = compose_file.absolute(definition.folder, source)
+                image.files.append((target, path))
+                if _may_hold_data(source, path, service.folder):
+                    is_inside = source.startswith("/") and path.is_relative_to(self.root.absolute())
+                    shown = f"./{self._name(path)}".removesuffix("/.") if is_inside else source.rstrip("/")
+                    service.volumes[target] = shown.replace(env_files.UNKNOWN, "$VARIABLE")
+        image.workdir = definition.working_dir or image.workdir
         image.files.insert(0, (image.workdir, service.folder))  # for code that was copied from another stage
         if definition.entrypoint is not None:
-            image.entrypoint = scope.expand(definition.entrypoint)
+            image.entrypoint = definition.entrypoint
             image.command = ""
-        command = image.command if definition.command is None else scope.expand(definition.command)
-        place = places.get("command") or places.get("entrypoint") or service.image_place
-        is_public = all(
-            scope.is_literal(text) and self._is_public(places[key])
-            for key, text in (("entrypoint", definition.entrypoint), ("command", definition.command))
-            if text
-        )
+        command = image.command if definition.command is None else definition.command
+        own = [key for key in ("command", "entrypoint") if getattr(definition, key) is not None]
+        place = places[own[0]] if own else service.image_place or places[""]
+        is_public = all(self._variable(definition, key).is_public for key in own)
         self._scan(service, f"{image.entrypoint} {command}", place, is_public=is_public)
         return service
 
-    def _add_variables(self, service: Service, definition: compose_file.Definition, scope: _Scope) -> None:
-        def variable(key: str, text: str) -> Variable:
-            place = definition.places[key]
-            return Variable(scope.expand(text), place, scope.is_literal(text) and self._is_public(place))
+    def _variable(self, definition: Definition, key: str) -> Variable:
+        place = definition.places[key]
+        return Variable(definition.texts()[key], place, definition.is_literal[key] and self._is_public(place))
 
-        build_args = definition.build.args if definition.build else {}
-        arguments = [variable(f"args.{name}", text) for name, text in build_args.items()]
+    def _add_variables(self, service: Service, definition: Definition, dotenv: dict[str, str]) -> None:
+        arguments = [
+            self._variable(definition, key) for key in definition.texts() if key.startswith("build.")
+        ]
         private = [argument.value for argument in arguments if not argument.is_public]
         for name, value in service.image.variables.items():
             if not _OF_THE_IMAGE.fullmatch(name):
                 is_public = self._is_public(service.image_place) and _is_free_of(value, private)
                 service.variables[name] = Variable(value, service.image_place, is_public)
-        inline = {
-            name: variable(f"environment.{name}", text) for name, text in definition.environment.items()
-        }
-        # Unlike a copy of the value, the file follows later edits.
-        if any(not each.is_public and each.value == scope.dotenv.get(name) for name, each in inline.items()):
-            self._add_env_file(service, scope.path(".env"))
-        for entry in definition.env_file:
-            if entry.required or scope.path(entry.path).exists():
-                self._add_env_file(service, scope.path(entry.path))
-        service.variables |= inline
+        for path, entry in {Path(entry.path): entry for entry in definition.env_file}.items():
+            if entry.format:
+                service.omitted.append(f"{self._name(path)}: its variables, because of `format`")
+            elif entry.required or path.exists():
+                self._add_env_file(service, path, dotenv)
+        for name in definition.environment:
+            service.variables[name] = self._variable(definition, f"environment.{name}")
 
-    def _read_env_file(self, service: Service, path: Path) -> dict[str, str]:
+    def _add_env_file(self, service: Service, path: Path, dotenv: dict[str, str]) -> None:
+        name = self._name(path)
+        earlier = {key: value for values in service.env_files.values() for key, value in values.items()}
         try:
-            return env_files.read(
-                path, {name: variable.value for name, variable in service.variables.items()}
-            )
+            values = env_files.read(path, dotenv | earlier)
         except ValueError as error:
             samples = [] if path.exists() else sorted(path.parent.glob(f"{path.name}*[sx]ample"))
             service.warnings.append(f"{error}; copy {samples[0].name} to it" if samples else str(error))
-            return {}
-
-    def _add_env_file(self, service: Service, path: Path) -> None:
-        name = self._name(path)
-        service.env_files.pop(name, None)  # the last mention decides the order
-        service.env_files[name] = self._read_env_file(service, path)
-        for key, value in service.env_files[name].items():
-            service.variables[key] = Variable(value, name, is_public=False)
+            service.env_files[name] = {}
+            return
+        service.variables |= {key: Variable(value, name, is_public=False) for key, value in values.items()}
+        # A cluster reads the file without `.env`. If that fails, it gets copies of the values.
+        with contextlib.suppress(ValueError):
+            service.env_files[name] = env_files.read(path, earlier)
 
     def _scan(self, service: Service, command: str, place: str, *, is_public: bool) -> None:
         def script(word: str) -> tuple[str, str] | None:
@@ -282,6 +264,8 @@ class Project:
             if self._name(service.image.source_of(file) or self.root / file) not in service.env_files
         ]
         service.commands = scanner.commands
+        is_worker_by_name = re.search("celery|worker", service.name, re.IGNORECASE) and not scanner.commands
+        service.unread = scanner.unread or ([place] if is_worker_by_name else [])
         service.migrations = scanner.migrations
         for name, (value, origin) in scanner.exported.items():
             if not _OF_THE_IMAGE.fullmatch(name):
