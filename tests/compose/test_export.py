@@ -29,6 +29,7 @@ SETTINGS = {
     "service_backend": "compose",
     "port_base": PORT_BASE,
     "worker_nodes": [{"name": "default", "concurrency": "auto"}],
+    "compose_networks": ["front", "back"],
     "writable": ["/srv/uploads"],
     "secrets": {"KEY": {"command": "echo a key", "as_file": True}},
 }
@@ -164,6 +165,19 @@ def test_containers_are_confined_and_reachable_on_loopback_only(notes: Notes) ->
             binding for many in container["NetworkSettings"]["Ports"].values() for binding in many or ()
         ]
         assert {binding["HostIp"] for binding in published} <= {"127.0.0.1"}, service
+
+
+def test_a_new_clone_loads_the_project_but_starts_no_service_of_the_cluster(
+    notes: Notes, tmp_path: Path
+) -> None:
+    run("git", "init", "--quiet", cwd=notes.folder)
+    run("git", "add", ".", cwd=notes.folder)
+    run("git", "checkout-index", "--all", f"--prefix={tmp_path}/", cwd=notes.folder)
+    clone = Notes(tmp_path, notes.inventory)
+    assert {"db", "web", "broker1"} < set(clone.compose("config", "--services").split())
+    with pytest.raises(AssertionError, match="bind source path does not exist"):
+        clone.compose(f"--project-name={NAME}", "run", "--rm", "--no-deps", "store")
+    assert not (tmp_path / "cluster/secrets").exists()  # Docker would create it as root
 
 
 def test_queued_tasks_of_an_exported_project_survive_down_and_up(notes: Notes) -> None:

@@ -6,9 +6,14 @@ services:
     build: .
     init: true
     ports: ["127.0.0.1:${WEB_PORT:-8000}:8000"]
-    env_file: cluster/secrets/producers/client/celery.env
+    networks: [front]
+    env_file: [{path: cluster/secrets/producers/client/celery.env, required: false}]
     volumes:
-      - ./cluster/secrets/producers/client:/etc/clusterkit:ro
+      - type: bind
+        source: ./cluster/secrets/producers/client
+        target: /etc/clusterkit
+        read_only: true
+        bind: {create_host_path: false}
       - uploads:/srv/uploads
     depends_on:
       broker1: {condition: service_healthy}
@@ -16,9 +21,14 @@ services:
 
   db:
     build: db
+    networks: [back]
     volumes: [db:/data]
     healthcheck: {test: pg_isready, interval: 5s, start_period: 180s}
 
 volumes:
   db:
   uploads:
+
+networks:
+  front:
+  back: {internal: true}

@@ -124,13 +124,14 @@ def export(
         print_json({"cluster": loaded.name, "directory": str(directory.resolve()), **vars(done)})
         return
     start = shlex.join(["docker", "compose", "-f", str(directory / "compose.yaml"), "up", "--build"])
+    include = f"include {directory / 'compose.yaml'} in your project"
     lines = {
         "exported": f"release {done.release} to {directory}",
         "services": ", ".join(done.services),
         "edited": ", ".join(f"{name} (kept)" for name in done.kept),
         "flower": f"http://127.0.0.1:{loaded.ports.flower}; login in {directory / export.FLOWER_LOGIN}",
         "secrets": f"{directory / 'secrets'}; Git ignores it, and your own .dockerignore must too",
-        "next": f"{start}, or include that file: docs/howto/compose.md",
+        "next": f"{include if loaded.compose_networks else f'{start}, or {include}'}: docs/howto/compose.md",
     }
     for label, line in lines.items():
         if line:

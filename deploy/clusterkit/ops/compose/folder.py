@@ -66,6 +66,7 @@ def contents(
         "services.yaml": (kit / "services.yaml").read_text(encoding="utf-8"),
         "compose.yaml": template.render(
             cluster=project.cluster,
+            exported=project.exported,
             images=images.CONTEXTS,
             arguments=sources.arguments,
             tags=tags,

@@ -64,6 +64,7 @@ class Translation:
     nodes: list[dict[str, Any]] = field(default_factory=list)
     scheduler: str = ""
     stop_timeout: int = 0
+    networks: list[str] = field(default_factory=list)
     env_files: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict, repr=False)
@@ -130,6 +131,11 @@ def translate(project: Project, app: str) -> Translation:
             services.append(service)
             result.omitted += service.omitted
     _add_stop_timeout(result, services)
+    # The workers reach the database on their own networks, and the producers reach the broker on its.
+    brokers = [
+        each for each in project.files[files[0]] if re.search("rabbitmq|redis|valkey", each.image.base)
+    ]
+    result.networks = sorted({name for each in (*services, *brokers) for name in each.networks} - {"default"})
     if services:
         result.worker = services[0]
         _add_variables(result, workers or {"": services[0]}, services)

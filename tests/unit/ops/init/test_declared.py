@@ -444,6 +444,18 @@ def test_a_worker_gets_only_the_variables_of_dotenv_that_it_names(tmp_path: Path
     assert environment.of("worker-a") == {"MAIL_KEY": "hidden", "B": "b", "URL": "x://h"}
 
 
+def test_an_export_joins_the_networks_of_the_workers_and_their_broker(tmp_path: Path) -> None:
+    services = (
+        "jobs: {command: celery -A shop worker, networks: [default, back]}\n"
+        "redis: {image: 'redis:7', networks: [front, back]}\n"
+        "db: {image: postgres, networks: {back: {aliases: [data]}}}\n"
+        "web: {command: gunicorn shop, networks: [front, public]}"
+    )
+    scaffold.init(project(tmp_path, services))
+    assert loader.load("compose", tmp_path).compose_networks == ("back", "front")
+    assert Project(tmp_path).host_in("PGHOST=data") == "data"
+
+
 def test_names_what_it_cannot_evaluate(tmp_path: Path) -> None:
     service = (
         "a:\n  command: ./run\n  env_file: [{path: raw.env, format: raw}]\n"

@@ -377,7 +377,7 @@ MISTAKES = {
             " exclude_packages, dependency_overrides, python, environment,"
             " secrets, env_file, system_packages,"
             " writable, umask, working_directory,"
-            " hooks, canary, service_backend, home, bind_address, port_base, ports,"
+            " hooks, canary, service_backend, compose_networks, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"
             " default_queue, queues, worker_nodes, external_scheduler, producers,"
             " app_queues, app_exchanges, stop_timeout,"

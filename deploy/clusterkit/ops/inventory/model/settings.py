@@ -132,6 +132,9 @@ class Settings(Model):
     """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,
     or `compose` for containers (`clusterkit compose up`)."""
 
+    compose_networks: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """[Networks of your own Compose project](../howto/compose.md#networks) that an exported cluster joins."""
+
     home: Path = Field(default=SYSTEM_HOME, strict=False)
     """Directory for all of the cluster's files. With systemd, it is always `/opt/clusterkit`. With
     supervisor, you can set a path relative to the project root; the default is `.cluster/<cluster name>`."""
