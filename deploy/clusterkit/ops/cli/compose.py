@@ -63,10 +63,6 @@ def up(
     loaded = _load(cluster)
     if brokers not in plan.BROKER_COUNTS:
         raise BadInputError(f"unsupported number of brokers: {brokers}", next_step="use 1 or 3")
-    if loaded.root != resources.KIT and (loaded.root / "compose/images/start").exists():
-        print_warnings(
-            "of your copy of clusterkit's compose/ folder, only variants/ is used: delete the rest"
-        )
     project = plan.project(loaded, [variant], brokers)
     done = compose.up(project, debian, stderr, allow_missing=allow_missing)
     if as_json:
