@@ -15,31 +15,27 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
 from packaging.requirements import InvalidRequirement, Requirement
-from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import plain_folder, project, repository
+from clusterkit.ops.build import dependencies, plain_folder, project, repository
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
-from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from clusterkit.ops.inventory.model import AppSource
 
-#: Supported lock files. Each lists ``[[package]]`` tables with a name and a version.
-_LOCKS: Final = ("uv.lock", "poetry.lock", "pdm.lock")
 _PACKAGING_ADVICE: Final = (
     "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
 )
 _IGNORED: Final = "files listed in .gitignore and .env files are not deployed"
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
-    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml)"
+    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
 )
-_PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{)[^/\s@]+@")
+_PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{|\$[A-Z_]+@)[^/\s@]+@")
 _MAX_LISTED: Final = 8
 
 
@@ -52,36 +48,43 @@ class App:
     """The requested extras, in pip's syntax: ``[worker,reports]``."""
     folder: Path | None = None
     """The project folder, if the wheel was built from one."""
-    requirements: Path | None = None
-    """A ``requirements.txt`` or ``pyproject.toml`` with further dependencies, for uv to read."""
+    requirements: tuple[Path, ...] = ()
+    """Requirements files or a ``pyproject.toml`` with further dependencies, for uv to read."""
     lock: Path | None = None
-    """The project's own lock file."""
+    """The project's own lock file. See `dependencies.files`."""
     remarks: tuple[str, ...] = ()
     packages: tuple[str, ...] = ()
     """The requirements that `app_source` lists."""
     groups: tuple[str, ...] = ()
-    """The dependency groups to install, from the ``pyproject.toml`` in ``folder``."""
+    """The dependency groups to install."""
 
     @property
     def dependency_files(self) -> list[Path]:
         """The files besides the wheel that list or pin the app's dependencies."""
-        groups = self.folder / "pyproject.toml" if self.folder and self.groups else None
-        return list(dict.fromkeys(filter(None, (self.requirements, groups, self.lock))))
+        names = ("pyproject.toml", "Pipfile") if self.groups or self.lock else ()
+        paths = [*self.requirements, self.lock, *(self.folder / name for name in names if self.folder)]
+        return [path for path in dict.fromkeys(paths) if path and path.exists()]
 
 
-def make(
+def make(  # noqa: PLR0913
     source: AppSource,
     name: str,
     target: Path,
     python: Callable[[Path], str] = lambda _: sys.executable,
     *,
-    has_groups: bool = False,
+    groups: Sequence[str] = (),
+    named: Sequence[str] = (),
 ) -> App:
     """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path.
 
     ``python`` is called with the project's folder, and returns the interpreter for the build.
-    ``has_groups`` says that the inventory selects dependency groups, so the app needs no other list.
+    ``groups`` and ``named`` are the inventory's `dependency_groups` and `dependency_files`.
     """
+    if source.kind in {"wheel", "index"} and (groups or named):
+        raise ReleaseError(
+            f"{'dependency_groups' if groups else 'dependency_files'}: app_source names no folder or git URL",
+            next_step="remove the key, and list the packages in app_source",
+        )
     if source.kind == "wheel":
         return App(Path(source.location), source.extras, packages=source.requirements)
     if source.kind == "index":  # an empty wheel, so that all releases have the same layout
@@ -92,22 +95,29 @@ def make(
     folder = Path(source.location)
     if source.kind == "git":
         folder = repository.fetch(source.location, target / "source")
-    if plain_folder.is_package(folder):
+    files = dependencies.files(folder, named, has_groups=bool(groups), optional=bool(source.requirements))
+    lock = next((path for path in files if path.name in dependencies.LOCKS), None)
+    requirements = tuple(path for path in files if path != lock)
+    is_package, tools = plain_folder.is_package(folder), plain_folder.pyproject(folder).get("tool", {})
+    if (lock and lock.name == "uv.lock") or (is_package and "uv" in tools and not lock):
+        requirements += (folder / "pyproject.toml",)  # for its sources and indexes
+    if is_package:
         wheel = build(folder, target / "wheel", python(folder))
         _check_module(re.split("[.:]", name)[0], folder, wheel)
-        requirements = folder / "pyproject.toml" if _uses_uv(folder) else None
         remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
         if (folder / MANAGE).is_file():  # for hooks; it is never part of a package
             _add(wheel, MANAGE, (folder / MANAGE).read_bytes())
     else:
-        requirements = plain_folder.requirements(folder, optional=has_groups or bool(source.requirements))
-        _check_extras(source.extras, requirements)
-        wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel")
+        _check_extras(source.extras, files)
+        required = dependencies.required_python(lock)
+        wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel", required)
         remarks = _remarks(plain_folder.left_out(folder), _IGNORED)
-    if requirements != folder / "requirements.txt" and (lines := _lines(folder / "requirements.txt")):
+    default = folder / "requirements.txt"
+    if not named and default not in files and (lines := _lines(default)):
         _add(wheel, IGNORED_REQUIREMENTS, "\n".join(lines).encode())
     _check_passwords(wheel)
-    return App(wheel, source.extras, folder, requirements, lock(folder), remarks, source.requirements)
+    groups = dependencies.spelled(groups, folder, lock)
+    return App(wheel, source.extras, folder, requirements, lock, remarks, source.requirements, groups)
 
 
 def _lines(file: Path) -> list[str]:
@@ -133,20 +143,6 @@ def _add(wheel: Path, name: str, content: bytes) -> None:
         archive.writestr(member, content)
 
 
-def with_groups(app: App, groups: tuple[str, ...]) -> App:
-    """Return ``app`` with the dependency ``groups`` (PEP 735). Raise `ReleaseError` if it lacks one."""
-    defined = plain_folder.pyproject(app.folder).get("dependency-groups", {}) if app.folder and groups else {}
-    for group in groups:
-        if canonicalize_name(group) not in map(canonicalize_name, defined):
-            raise ReleaseError(
-                f"dependency_groups: the app has no group {group!r}. "
-                + (did_you_mean(group, defined) if defined else "It has no [dependency-groups] table"),
-                next_step="name a group in the [dependency-groups] of the app's pyproject.toml, or list the"
-                " packages in app_source. A wheel or a package from the index has no groups",
-            )
-    return replace(app, groups=groups)
-
-
 def noting_packed(app: App, env_files: list[Path]) -> App:
     """Return ``app`` with a remark for each of the ``env_files`` that its wheel contains."""
     with zipfile.ZipFile(app.wheel) as archive:
@@ -159,8 +155,8 @@ def noting_packed(app: App, env_files: list[Path]) -> App:
     return replace(app, remarks=(*app.remarks, *remarks))
 
 
-def _check_extras(extras: str, requirements: Path | None) -> None:
-    if extras and not (requirements and requirements.name == "pyproject.toml"):
+def _check_extras(extras: str, files: Sequence[Path]) -> None:
+    if extras and not any(path.suffix in {".toml", ".lock"} and path.stem != "Pipfile" for path in files):
         raise ReleaseError(
             f"app_source: cannot install the extras {extras}: no pyproject.toml lists the app's dependencies",
             next_step="remove the extras, and list their packages in app_source or requirements.txt",
@@ -276,14 +272,6 @@ def _has_build_requirements(folder: Path) -> bool:
         return False
 
 
-def _uses_uv(folder: Path) -> bool:
-    """Return whether the project has a `[tool.uv]` table in its pyproject.toml, or uses a uv.lock."""
-    found = lock(folder)
-    return "uv" in plain_folder.pyproject(folder).get("tool", {}) or (
-        found is not None and found.name == "uv.lock"
-    )
-
-
 def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
     if not missing:
         return ()
@@ -291,17 +279,3 @@ def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
     if len(missing) > _MAX_LISTED:
         named += f", {len(missing) - _MAX_LISTED} more"
     return (f"the release does not include {named}: {advice}",)
-
-
-def lock(folder: Path) -> Path | None:
-    """Return the lock file in the project or in a parent folder within its git repository, if any."""
-    return find_upwards(folder, _LOCKS)
-
-
-def find_upwards(folder: Path, names: Sequence[str]) -> Path | None:
-    """Return the closest file with one of ``names``, from ``folder`` up to the root of its git repository."""
-    parents = [folder, *folder.parents]
-    top = next((index for index, parent in enumerate(parents) if (parent / ".git").exists()), 0)
-    return next(
-        (parent / name for parent in parents[: top + 1] for name in names if (parent / name).exists()), None
-    )

@@ -6,6 +6,7 @@ The folder keeps its layout on the hosts and is added to ``sys.path``, so the ap
 
 from __future__ import annotations
 
+import re
 import sys
 import tempfile
 import tomllib
@@ -18,7 +19,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 #: The folder's name in site-packages. It is not a valid module name, so it cannot shadow a module.
 NAME: Final = APP_FOLDER
@@ -43,52 +44,47 @@ def is_package(folder: Path) -> bool:
     tools = settings.get("tool", {})
     if tools.get("poetry", {}).get("package-mode") is False or tools.get("uv", {}).get("package") is False:
         return False
+    if (poetry := tools.get("poetry", {})) and not {"packages", "include", "build"} & poetry.keys():
+        # Poetry cannot build a project without a module of its name. It is installed with --no-root.
+        module = re.sub(r"[-_. ]+", "_", (poetry | settings.get("project", {})).get("name", "").lower())
+        places = (f"{top}{module}{end}" for top in ("", "src/") for end in ("", ".py"))
+        backend = settings.get("build-system", {}).get("build-backend", "")
+        if backend.startswith("poetry") and not any((folder / place).exists() for place in places):
+            return False
     return "build-system" in settings or "setuptools" in tools or (folder / "setup.py").exists()
 
 
-def pyproject(folder: Path) -> dict[str, Any]:
-    """Parse the folder's ``pyproject.toml``; return {} if it has none. Raise `ReleaseError` if invalid."""
-    path = folder / "pyproject.toml"
+def pyproject(folder: Path, name: str = "pyproject.toml") -> dict[str, Any]:
+    """Parse the folder's TOML file ``name``; return {} if it has none. Raise `ReleaseError` if invalid."""
+    path = folder / name
     try:
         return tomllib.loads(path.read_text()) if path.exists() else {}
     except ValueError as error:
         raise ReleaseError(f"app_source: {path}: invalid TOML: {error}", next_step="fix the file") from None
 
 
-def requirements(folder: Path, *, optional: bool = False) -> Path | None:
-    """Return the file that lists the app's dependencies.
-
-    Raises:
-        ReleaseError: the folder has no such file, unless the file is ``optional``.
-    """
-    if "dependencies" in pyproject(folder).get("project", {}):
-        return folder / "pyproject.toml"
-    if (folder / "requirements.txt").exists():
-        return folder / "requirements.txt"
-    if optional:
-        return None
-    raise ReleaseError(
-        f"app_source: {folder} has neither a requirements.txt nor a pyproject.toml that lists dependencies",
-        next_step=_advice(folder),
+def find_upwards(folder: Path, names: Sequence[str]) -> Path | None:
+    """Return the closest file with one of ``names``, from ``folder`` up to the root of its git repository."""
+    parents = [folder, *folder.parents]
+    top = next((index for index, parent in enumerate(parents) if (parent / ".git").exists()), 0)
+    return next(
+        (parent / name for parent in parents[: top + 1] for name in names if (parent / name).exists()), None
     )
 
 
-def _advice(folder: Path) -> str:
+def advice(folder: Path) -> str:
+    """Return the next step for a ``folder`` that has no list of dependencies."""
     if groups := pyproject(folder).get("dependency-groups"):
         return (
             f"set `dependency_groups` in the inventory to the groups that the app needs: {', '.join(groups)}"
         )
-    inside = [
-        place.name for place in _folders(folder) if is_package(place) or (place / "requirements.txt").exists()
-    ]
+    lists = ("requirements.txt", "pyproject.toml", "Pipfile", "setup.py")
+    inside = [place.name for place in _folders(folder) if any((place / name).exists() for name in lists)]
     if inside:
         return f"set app_source to the app's project: {' or '.join(f'{folder}/{name}' for name in inside)}"
-    if lists := sorted(folder.glob("requirements/*.txt")) or sorted(folder.glob("requirements*.txt")):
-        names = " or ".join(f"-r {path.relative_to(folder)}" for path in lists)
-        return f"write a requirements.txt with one line: {names}"
-    for name, command in (("Pipfile", "pipenv requirements"), ("poetry.lock", "poetry export")):
-        if (folder / name).exists():
-            return f"{command} > requirements.txt"
+    if paths := sorted(folder.glob("requirements/*.txt")) or sorted(folder.glob("requirements*.txt")):
+        names = " or ".join(f"`dependency_files: [{path.relative_to(folder)}]`" for path in paths)
+        return f"set {names} in the inventory"
     return "write a requirements.txt that lists the app's dependencies, one per line, such as celery"
 
 
@@ -129,14 +125,18 @@ def left_out(folder: Path) -> list[str]:
     )
 
 
-def wheel(folder: Path, module: str, target: Path) -> Path:
-    """Pack ``folder`` as a wheel in ``target``. Once installed, the wheel makes ``module`` importable."""
+def wheel(folder: Path, module: str, target: Path, python: str = "") -> Path:
+    """Pack ``folder`` as a wheel in ``target``. Once installed, the wheel makes ``module`` importable.
+
+    ``python`` is a version specifier that applies in addition to the project's `requires-python`.
+    """
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
         project.copy(folder, copy, ignored(folder), link=True)
         entry = import_root(copy, module).relative_to(copy.parent)
         copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n")
-        python = pyproject(folder).get("project", {}).get("requires-python", ">=3")
+        required = pyproject(folder).get("project", {}).get("requires-python")
+        python = ",".join(filter(None, (required, python))) or ">=3"
         Path(temporary, "pyproject.toml").write_text(_PYPROJECT.format(python=python))
         # Use this interpreter: the Python version that the project requires may not be installed here.
         command = ["uv", "build", "--wheel", "--python", sys.executable, "--out-dir", str(target), temporary]

@@ -97,7 +97,12 @@ def build_app(
         return target.builder()
 
     app = app_wheel.make(
-        cluster.app, cluster.celery_app, work, builder, has_groups=bool(cluster.dependency_groups)
+        cluster.app,
+        cluster.celery_app,
+        work,
+        builder,
+        groups=cluster.dependency_groups,
+        named=cluster.dependency_files,
     )
     metadata = email.message_from_string(wheels.metadata(app.wheel))
     wanted = limits(app.folder, metadata.get("Requires-Python", ""))
@@ -107,13 +112,12 @@ def build_app(
         report(f"compiling the app for Python {target.python}")
         python = interpreter.executable(target.python)
         app = replace(app, wheel=app_wheel.build(app.folder, work / "compiled", python))
-    app = app_wheel.noting_packed(app, [cluster.root / file for file in cluster.env_file])
-    return app_wheel.with_groups(app, cluster.dependency_groups), wanted
+    return app_wheel.noting_packed(app, [cluster.root / file for file in cluster.env_file]), wanted
 
 
 def version_file(folder: Path) -> Path | None:
     """Return the ``.python-version`` file that applies to the project in ``folder``, if any."""
-    return app_wheel.find_upwards(folder, [".python-version"])
+    return plain_folder.find_upwards(folder, [".python-version"])
 
 
 def of_version_file(folder: Path) -> str:

@@ -23,6 +23,7 @@ from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel
 
 from clusterkit.ops.build import (
     app_wheel,
+    dependencies,
     interpreter,
     plain_folder,
     project,
@@ -82,7 +83,12 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     lock = resources.KIT / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
     durable.make_directory(builds)
-    fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]
+    fingerprint = [
+        _fingerprint(cluster.app, cluster.dependency_files),
+        cluster.celery_app,
+        tree_digest(RUNTIME),
+        _file_digest(lock),
+    ]
     additions, settings = _additions(cluster), _settings(cluster)
     fingerprint += [cluster.app.extras, *cluster.app.requirements, repr(additions), repr(settings)]
     sources = _digest([*fingerprint, cluster.python, interpreter.digest(), str(own_target())])
@@ -171,6 +177,7 @@ def _settings(cluster: Cluster) -> dict[str, object]:
     found = {
         "app_setup": "" if cluster.servers_only else cluster.app_setup,
         "dependency_groups": sorted(cluster.dependency_groups),
+        "dependency_files": sorted(cluster.dependency_files),
         "exclude_packages": sorted(cluster.exclude_packages),
         "working_directory": "" if cluster.working_directory == "app" else cluster.working_directory,
     }
@@ -194,7 +201,7 @@ def is_outdated(cluster: Cluster, release_id: str) -> bool:
 
     A rebuild is needed if a worker pool requires a package that the release lacks, such as gevent, or if the
     release does not satisfy the `python` or `dependency_overrides` setting, or if it was built with another
-    `app_setup`, `dependency_groups`, `exclude_packages` or `working_directory`.
+    `app_setup`, `dependency_groups`, `dependency_files`, `exclude_packages` or `working_directory`.
     """
     overrides = {
         canonicalize_name(override.name): override
@@ -338,8 +345,9 @@ def _check_source(cluster: Cluster) -> None:
                 f"app_source: {error}",
                 next_step="restore the wheel's original file name: name-version-python-abi-platform.whl",
             ) from None
-    elif not plain_folder.is_package(path):
-        plain_folder.requirements(path, optional=bool(source.requirements or cluster.dependency_groups))
+    else:
+        optional = bool(source.requirements or cluster.dependency_groups)
+        dependencies.files(path, cluster.dependency_files, optional=optional)
 
 
 def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
@@ -355,7 +363,7 @@ def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
         )
 
 
-def _fingerprint(source: AppSource) -> str:
+def _fingerprint(source: AppSource, named: tuple[str, ...]) -> str:
     if source.kind == "index":
         return ""
     if source.kind == "git":
@@ -364,8 +372,9 @@ def _fingerprint(source: AppSource) -> str:
     if source.kind == "wheel":
         return _file_digest(path)
     tree = tree_digest(path, () if plain_folder.is_package(path) else plain_folder.ignored(path))
-    outside = (app_wheel.lock(path), python_version.version_file(path))  # as in a monorepo
-    return _digest([tree, *map(_file_digest, filter(None, outside))])
+    # These files may be outside the folder, as in a monorepo.
+    outside = (*dependencies.files(path, named, optional=True), python_version.version_file(path))
+    return _digest([tree, *(_file_digest(file) for file in outside if file and file.exists())])
 
 
 def _digest(parts: Iterable[str]) -> str:

@@ -1,7 +1,7 @@
 """Choose the versions of the app's dependencies with uv.
 
 A package's version is decided by, in order of precedence: the inventory's `dependency_overrides`, the app's
-requirements, the app's lock file, and clusterkit's lock file. Otherwise the newest version is used.
+lock file or requirements, and clusterkit's lock file. Otherwise the newest version is used.
 clusterkit itself requires only the version ranges in its runtime library's ``pyproject.toml``.
 """
 
@@ -17,12 +17,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from packaging.markers import Marker
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from clusterkit.ops.build import conflicts, plain_folder
+from clusterkit.ops.build import conflicts, dependencies, plain_folder
 from clusterkit.ops.build.tools import ToolError, cause_of, run
 from clusterkit.ops.build.wheels import GLIBC, Target, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
@@ -40,6 +39,8 @@ _RELEASED_WITH: Final = {
     (5, 6): ("kombu<5.7", "billiard<4.3", "amqp<5.4"),
 }
 _OFFLINE: Final = ("--offline", "--no-index")
+#: A line of an exported lock file: the name and the version, then markers and hashes.
+_LOCKED: Final = re.compile(r"^([\w.-]+)(?:\[.*?\])?==([^\s;]+)(.*)", re.MULTILINE)
 _PIN: Final = re.compile(r"([\w.-]+)==(\S+)")
 
 
@@ -66,6 +67,10 @@ class _Request:
     overrides: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
     only: Literal["app", "kit", ""] = ""
+    target: Target | None = None
+    """Another platform than the hosts'."""
+    unlocked: bool = False
+    """Whether the packages of the app's lock file may have any version."""
 
 
 def pins(lines: Iterable[str]) -> dict[str, str]:
@@ -90,8 +95,8 @@ class Resolver:
         self._overridden = {canonicalize_name(Requirement(override).name) for override in additions.overrides}
         #: Name -> version of the app's own dependencies, once they have been resolved alone.
         self._own: dict[str, str] | None = None
-        self.locked = _locked(app.lock, target) if app.lock else {}
-        """Name -> version in the app's lock file."""
+        self._exported = dependencies.export(app, target.python, additions.excluded)
+        self._locked = [(canonicalize_name(name), *rest) for name, *rest in _LOCKED.findall(self._exported)]
 
     def resolve(self, wheels_only: Collection[str] = ()) -> list[str]:
         """Return the dependencies as lines of a requirements file, including the index options.
@@ -103,13 +108,15 @@ class Resolver:
         """
         kit = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
         options = tuple(f"--only-binary={package}" for package in wheels_only)
-        request = _Request(kit | self.locked, excluded=self._additions.excluded, options=options)
-        if not (self.locked or self._app.packages or wheels_only):
+        request = _Request(kit, excluded=self._additions.excluded, options=options)
+        if not (self._exported or self._app.packages or wheels_only):
             with contextlib.suppress(ToolError):  # the cached wheels often suffice
                 return self._compile(replace(request, options=_OFFLINE))
         try:
             return self._with_celerys_libraries(self._app_first(request), request)
         except ToolError as error:
+            if self._locked and conflicts.is_conflict(error):
+                self._suggest_unlocking(request)
             explained = conflicts.explain(
                 error,
                 lambda names: self._compile(replace(request, excluded=(*request.excluded, *names))),
@@ -119,6 +126,19 @@ class Resolver:
             # uv builds a package that has no wheel, to read its requirements.
             unbuilt = re.findall(r"Failed to build `([\w.-]+==[^`]+)`", error.output)
             raise self.with_cure(explained, dict.fromkeys(unbuilt, str(error))) from None
+
+    def _suggest_unlocking(self, request: _Request) -> None:
+        """Raise `ReleaseError` if the conflict disappears when some locked versions are replaced."""
+        locked = {name: version for name, version, _ in self._locked}
+        chosen = pins(self._if_possible(replace(request, preferred=locked, unlocked=True), ()))
+        kept = {name for name, pin, _ in self._locked if Version(chosen.get(name, pin)) == Version(pin)}
+        if changed := sorted(locked.keys() - kept - self._overridden):
+            overrides = [*self._additions.overrides, *_exactly({name: chosen[name] for name in changed})]
+            raise ReleaseError(
+                f"{self._app.lock} has {', '.join(f'{name} {locked[name]}' for name in changed)}, which the"
+                " cluster's requirements exclude, or the index lacks",
+                next_step=f"lock other versions, or set `dependency_overrides: {json.dumps(overrides)}`",
+            )
 
     def with_cure(self, error: ReleaseError, failures: Mapping[str, str]) -> ReleaseError:
         """Return an error that starts with an inventory line that avoids a failed build, or else ``error``.
@@ -140,12 +160,11 @@ class Resolver:
     def _cure(self, versions: Mapping[str, str]) -> str:
         """Find another Python with wheels of these ``versions``, or else newer versions that have some."""
         options = tuple(f"--only-binary={name}" for name in versions)
-        request = _Request(self.locked, excluded=self._additions.excluded, options=options)
+        request = _Request(excluded=self._additions.excluded, options=options)
         others = [Target(python, self.target.machine) for python in PYTHONS if python != self.target.python]
         for target in sorted(others, key=lambda other: abs(other.version[1] - self.target.version[1])):
-            resolver = Resolver(self._app, self._runtime, self.kit, target, self._additions)
             with contextlib.suppress(ReleaseError):
-                resolver._compile(replace(request, constraints=_exactly(versions)))
+                self._compile(replace(request, constraints=_exactly(versions), target=target))
                 return f'python: "{target.python}"'
         with contextlib.suppress(ReleaseError):
             newer = tuple(f"{name}>{version}" for name, version in versions.items())
@@ -208,7 +227,8 @@ class Resolver:
         """
         celery = Version(pins(lines).get("celery", "0"))
         series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
-        wanted = [candidate for candidate in series if candidate.name not in self.locked]
+        locked = {name for name, *_ in self._locked}
+        wanted = [candidate for candidate in series if candidate.name not in locked]
         # Try all together first: for a large app, each run of uv takes seconds.
         for group in (wanted, *([requirement] for requirement in wanted)):
             chosen = pins(lines)
@@ -238,28 +258,23 @@ class Resolver:
         request = _Request(constraints=_exactly(pins(lines)), excluded=self._additions.excluded)
         with tempfile.TemporaryDirectory() as temporary:
             text = self._run(request, Path(temporary, "pylock.toml"))
-        return {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
+        packages = {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
+        cached = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
+        for name, version, rest in self._locked:
+            package, locked = packages.get(name, {}), set(re.findall(r"sha256:(\w+)", rest))
+            offered = set(re.findall(r"'sha256': '(\w+)'", repr(package)))
+            is_fetched = package.get("version") == version != cached.get(name)
+            if is_fetched and locked and offered and locked.isdisjoint(offered):
+                raise ReleaseError(
+                    f"the index's files of {name} {version} do not have the hashes in {self._app.lock}",
+                    next_step="check which index the package should come from, or lock it again",
+                )
+        return packages
 
     def remarks(self, lines: list[str]) -> list[str]:
-        """Return warnings for the user about the pinned requirements ``lines``.
-
-        The warnings list versions that differ from the app's lock file, and entries of the inventory's
-        `dependency_overrides` that no package requires.
-        """
-        remarks = []
-        changed = [
-            f"{name} {version} (locked: {self.locked[name]})"
-            for name, version in pins(lines).items()
-            if name not in self._overridden and Version(self.locked.get(name, version)) != Version(version)
-        ]
-        if changed:
-            remarks.append(
-                f"the requirements of the app and the cluster exclude versions in {self._app.lock}."
-                f" The release has {', '.join(changed)}"
-            )
-        if unused := self._overridden - {re.split("[= ]", line)[0] for line in lines}:
-            remarks.append(f"dependency_overrides: nothing requires {', '.join(sorted(unused))}")
-        return remarks
+        """Return a warning if no package in the resolved ``lines`` matches an override."""
+        unused = self._overridden - {re.split("[= ]", line)[0] for line in lines}
+        return [f"dependency_overrides: nothing requires {', '.join(sorted(unused))}"] if unused else []
 
     def _compile(self, request: _Request) -> list[str]:
         options = ("--no-annotate", "--emit-index-url", "--emit-find-links", *request.options)
@@ -274,44 +289,34 @@ class Resolver:
             output.with_name(name).write_text("\n".join(lines))
             return str(output.with_name(name))
 
-        app, target, additions = self._app, self.target, self._additions
+        app, target, additions = self._app, request.target or self.target, self._additions
         runtime = f"{name_of(self._runtime)}{additions.runtime_extras} @ {self._runtime.as_uri()}"
         roots = [] if request.only == "app" else [runtime, *additions.packages]
         command = ["uv", "pip", "compile", "--quiet", "--no-header", *request.options]
+        overrides = [runtime, *additions.overrides, *request.overrides]
         if request.only != "kit":
             roots[:0] = [f"{name_of(app.wheel)}{app.extras} @ {app.wheel.as_uri()}", *app.packages]
-            command += [f"--group={group}" for group in app.groups]
-            if name_of(app.wheel) == plain_folder.NAME:  # its extras are in pyproject.toml, not in the wheel
-                command += [f"--extra={extra}" for extra in re.findall(r"[\w.-]+", app.extras)]
+            locked = _LOCKED.sub(r"\1\3", self._exported) if request.unlocked else self._exported
+            command += [file("locked.txt", [locked])] if app.lock else []
+            command += map(str, app.requirements)
+            # The locked commit replaces the branch that the app's own metadata names.
+            commits = re.findall(r"^(([\w.-]+)\S* ?@ ?git\+.*)", self._exported, re.MULTILINE)
+            overrides += [line for line, name in commits if canonicalize_name(name) not in self._overridden]
+            if app.lock and app.lock.name != "uv.lock":
+                # The export does not say which index has a package. `files` compares the hashes instead.
+                command += ["--index-strategy=unsafe-first-match"] if app.lock.exists() else []
+            else:
+                command += [f"--group={group}" for group in app.groups]
+                if name_of(app.wheel) == plain_folder.NAME:  # its extras are not in the wheel
+                    command += [f"--extra={extra}" for extra in re.findall(r"[\w.-]+", app.extras)]
         command += ["--find-links", str(self.kit)]
         command += ["--python", sys.executable, "--python-version", target.full_version]
         command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
         command += [f"--no-emit-package={name_of(wheel)}" for wheel in (app.wheel, self._runtime)]
         # The app may depend on its own copy of the runtime. Override that with this one.
-        command += ["--overrides", file("overrides.txt", [runtime, *additions.overrides, *request.overrides])]
+        command += ["--overrides", file("overrides.txt", overrides)]
         command += ["--constraints", file("constraints.txt", request.constraints)]
         command += ["--excludes", file("excludes.txt", request.excluded)]
         command += ["--output-file", str(output), file("roots.in", roots)]
-        command += [str(app.requirements)] if app.requirements and request.only != "kit" else []
         run(command, f"resolving the app's dependencies for Python {target.python}", folder=app.folder)
         return output.read_text()
-
-
-def _locked(lock: Path, target: Target) -> dict[str, str]:
-    """Return the version of each package in a uv, Poetry or PDM lock file, by package name.
-
-    If a package is listed more than once, use the entry whose environment markers match ``target``.
-    """
-
-    def applies(package: dict[str, Any]) -> bool:
-        # The keys of uv (a list), Poetry (a string, or one for each group) and PDM (a string).
-        found = package.get("resolution-markers") or package.get("markers") or package.get("marker") or []
-        markers = [found] if isinstance(found, str) else found.values() if isinstance(found, dict) else found
-        return any(Marker(marker).evaluate(target.markers) for marker in markers)
-
-    versions: dict[str, str] = {}
-    for package in tomllib.loads(lock.read_text()).get("package", []):
-        name = canonicalize_name(package["name"])
-        if "version" in package and (name not in versions or applies(package)):
-            versions[name] = package["version"]
-    return versions

@@ -83,7 +83,7 @@ def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
     try:
         return _pack(archive, inputs, resolver, lines)
     except CompileError as error:
-        if not error.names <= pins(lines).keys() - resolver.locked.keys():
+        if not error.names <= pins(lines).keys():
             raise resolver.with_cure(error, error.reasons) from None
         try:
             lines = resolver.resolve(wheels_only=error.names)
@@ -219,7 +219,7 @@ def requirements(app: App) -> str:
     files = [*app.dependency_files, *([app.folder / "uv.toml"] if app.folder else [])]
     for path in files:  # included files are appended during the loop
         text = path.read_text(errors="replace") if path.is_file() else ""
-        if path == app.lock or path.name == "pyproject.toml":
+        if path.name in {"uv.lock", "pyproject.toml"}:
             content = tomllib.loads(text)
             for package in [content.get("project", {}), *content.get("package", [])]:
                 if package is content.get("project") or canonicalize_name(package.get("name", "")) == name:

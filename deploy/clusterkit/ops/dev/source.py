@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.build import app_wheel, plain_folder, project, python_version
+from clusterkit.ops.build import dependencies, plain_folder, project, python_version
 from clusterkit.ops.inventory.model import app_source
 from clusterkit.runtime.errors import BadInputError
 
@@ -24,7 +24,7 @@ _IGNORED: Final = re.compile(
     r"\..*|#.*#|.*~|4913|sed\w{6}|.*___jb_\w+___|.*\.(sw[a-p]|tmp|bak|orig|log|pid|(sqlite3?|db)(-\w+)?)"
 )
 _DEPENDENCY_FILES: Final = (
-    *("pyproject.toml", "setup.py", "setup.cfg"),
+    *("pyproject.toml", "setup.py", "setup.cfg", "Pipfile", *dependencies.LOCKS),
     *("requirements*.txt", "requirements/*.txt"),
 )
 #: Milliseconds between yields of `changes`, and the maximum time to debounce file events.
@@ -68,7 +68,10 @@ class Source:
     def dependency_files(self) -> set[Path]:
         """Return the existing files that declare or pin the app's dependencies."""
         paths = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
-        outside = (app_wheel.lock(self.folder), python_version.version_file(self.folder))
+        outside = (
+            plain_folder.find_upwards(self.folder, ["uv.lock"]),
+            python_version.version_file(self.folder),
+        )
         return paths | {path for path in outside if path}
 
 

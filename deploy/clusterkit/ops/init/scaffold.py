@@ -16,7 +16,7 @@ from typing import Any, Final
 import jinja2
 import yaml
 
-from clusterkit.ops.build import app_wheel, plain_folder
+from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common import durable, resources
@@ -225,7 +225,7 @@ def _ignore_lines(file: Path) -> str:
 
 
 def _workflow(root: Path) -> dict[Path, str]:
-    git = app_wheel.find_upwards(root, [".git"])
+    git = plain_folder.find_upwards(root, [".git"])
     top, branch = git.parent if git else root, "main"
     # Not the current branch, which may be a feature branch that must not be deployed.
     with suppress(ReleaseError):
@@ -242,7 +242,7 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
     """
     if not plain_folder.is_package(found.folder):
         try:
-            plain_folder.requirements(found.folder)
+            dependencies.files(found.folder)
         except ReleaseError as error:
             warnings.append(f"{error}: {error.next_step}")
     if found.folder != root or not _discovers_packages(root):

@@ -13,7 +13,7 @@ from clusterkit.ops.inventory.model.app import app_source, joined, locations
 from clusterkit.ops.inventory.model.settings import is_apt_source
 
 #: A folder with one of these files is a Python project.
-PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "requirements.txt")
+PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "requirements.txt", "Pipfile")
 
 
 def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:

@@ -348,8 +348,8 @@ _NOT_EXTERNAL: Final = {
 }
 #: Keys that need a host that runs the app.
 _OF_RELEASES: Final = (
-    *("app_source", "dependency_groups", "exclude_packages", "dependency_overrides", "python"),
-    *("system_packages", "writable", "umask", "working_directory", "canary", "stop_timeout"),
+    *("app_source", "dependency_groups", "dependency_files", "exclude_packages", "dependency_overrides"),
+    *("python", "system_packages", "writable", "umask", "working_directory", "canary", "stop_timeout"),
 )
 
 

@@ -43,6 +43,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         working_directory="app",
         servers_only=False,
         dependency_groups=(),
+        dependency_files=(),
         exclude_packages=(),
         env_file=(),
         command=lambda words: f"clusterkit {words}",

@@ -84,7 +84,7 @@ def sdist(folder: Path, name: str, version: str, build: str = "pass") -> None:
     shutil.make_archive(str(folder / "index" / source.name), "gztar", folder, source.name)
 
 
-def shop(folder: Path, *needs: str, locked: dict[str, str] | None = None) -> App:
+def shop(folder: Path, *needs: str) -> App:
     """Return an app that gets ``needs`` from a package index (PEP 503) of the files in ``folder``/index."""
     for file in folder.glob("index/*"):
         page = folder / "simple" / file.name.partition("-")[0] / "index.html"
@@ -92,29 +92,26 @@ def shop(folder: Path, *needs: str, locked: dict[str, str] | None = None) -> App
         url = f"../../index/{file.name}#sha256={hashlib.sha256(file.read_bytes()).hexdigest()}"
         with page.open("a") as links:
             links.write(f'<a href="{url}">{file.name}</a>')
-    requirements, lock = folder / "requirements.txt", folder / "uv.lock"
+    requirements = folder / "requirements.txt"
     requirements.write_text("\n".join([f"--index-url {folder.as_uri()}/simple", *needs]))
-    lock.write_text("".join(f"[[package]]\nname='{n}'\nversion='{v}'\n" for n, v in (locked or {}).items()))
-    return App(wheel(folder, "shop"), "", folder, requirements, lock if locked else None)
+    return App(wheel(folder, "shop"), "", folder, (requirements,))
 
 
 @pytest.mark.parametrize(
-    ("needs", "locked", "overrides", "version", "remark"),
+    ("needs", "overrides", "version", "remark"),
     [
-        ("redis", {}, [], "5", ""),
-        ("redis<5", {}, [], "4", ""),
-        ("redis", {"redis": "4"}, [], "4", ""),
-        ("redis<5", {"redis": "4"}, ["redis==6"], "6", ""),
-        ("redis>5", {"redis": "4"}, [], "6", "redis 6 (locked: 4)"),
-        ("redis", {}, ["reddis==6"], "5", "nothing requires reddis"),
+        ("redis", [], "5", ""),
+        ("redis<5", [], "4", ""),
+        ("redis<5", ["redis==6"], "6", ""),
+        ("redis", ["reddis==6"], "5", "nothing requires reddis"),
     ],
 )
-def test_overrides_requirements_and_lock_file_take_precedence_over_the_kit(  # noqa: PLR0913
-    kit: Path, *, needs: str, locked: dict[str, str], overrides: list[str], version: str, remark: str
+def test_overrides_and_requirements_take_precedence_over_the_kit(
+    kit: Path, needs: str, overrides: list[str], version: str, remark: str
 ) -> None:
     for offered in "456":
         wheel(kit.parent / "index", "redis", offered)
-    resolved, pins = pack(kit.parent, kit, shop(kit.parent, needs, locked=locked), *overrides)
+    resolved, pins = pack(kit.parent, kit, shop(kit.parent, needs), *overrides)
     assert pins == [f"redis=={version}", "runtime==1", "shop==1"]
     assert [remark in actual for actual in resolved.remarks] == ([True] if remark else [])
 
@@ -125,26 +122,14 @@ def test_does_not_downgrade_an_indirect_dependency_for_the_kits_version(tmp_path
     assert {"plugin==2", "redis==4"} <= set(pack(tmp_path, kit, shop(tmp_path, "frame"))[1])
 
 
-def test_uses_the_locked_version_for_the_hosts_python(tmp_path: Path, kit: Path) -> None:
-    forks = {"4": "< '3'", "6": ">= '3'", "7": ">= '4'"}
-    for version in forks:
-        wheel(tmp_path / "index", "redis", version)
-    app = shop(tmp_path, "redis", locked={"redis": "4"})
-    entry = "[[package]]\nname='redis'\nversion='{}'\nresolution-markers=[\"python_full_version {}\"]\n"
-    (tmp_path / "uv.lock").write_text("".join(entry.format(*fork) for fork in forks.items()))
-    assert "redis==6" in pack(tmp_path, kit, app)[1]
-
-
-@pytest.mark.parametrize(
-    ("needs", "locked", "kombu"), [("", {}, "5.6"), ("kombu>=5.7", {}, "5.7"), ("", {"kombu": "5.7"}, "5.7")]
-)
+@pytest.mark.parametrize(("needs", "kombu"), [("", "5.6"), ("kombu>=5.7", "5.7")])
 def test_prefers_the_kombu_series_of_the_apps_celery(
-    tmp_path: Path, kit: Path, needs: str, locked: dict[str, str], kombu: str
+    tmp_path: Path, kit: Path, needs: str, kombu: str
 ) -> None:
     wheel(kit, "kombu", "5.7")
     wheel(tmp_path / "index", "kombu", "5.6")
     wheel(tmp_path / "index", "celery", "5.6.3", "kombu>=5.6")
-    assert f"kombu=={kombu}" in pack(tmp_path, kit, shop(tmp_path, "celery", needs, locked=locked))[1]
+    assert f"kombu=={kombu}" in pack(tmp_path, kit, shop(tmp_path, "celery", needs))[1]
 
 
 def test_downloads_and_compiles_each_package_once(
@@ -214,14 +199,14 @@ def test_an_old_pin_leads_with_the_python_or_the_version_that_has_a_wheel(tmp_pa
     assert str(refused.value).splitlines()[1:] == ["  paint==1: OSError: Could not resolve host"]
 
 
-def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_locked(tmp_path: Path, kit: Path) -> None:
+def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_pinned(tmp_path: Path, kit: Path) -> None:
     wheel(tmp_path / "index", "paint", "1")
     sdist(tmp_path, "paint", "2", "exit('no compiler')")
     resolved, pins = pack(tmp_path, kit, shop(tmp_path, "paint"))
     assert "paint==1" in pins
     assert "paint could not be built" in resolved.remarks[0]
     with pytest.raises(ReleaseError, match="no compiler"):
-        pack(tmp_path, kit, shop(tmp_path, "paint", locked={"paint": "2"}))
+        pack(tmp_path, kit, shop(tmp_path, "paint==2"))
 
 
 @pytest.mark.parametrize("paint", ["paint", "paint[gloss]==1"])
@@ -246,7 +231,7 @@ def test_installs_the_dependencies_of_extras(tmp_path: Path, kit: Path, extras: 
     needs = tmp_path / "requirements.txt"
     needs.write_text("--no-index\n--find-links index\n")
     own = wheel(tmp_path, "shop", "1", "brushes; extra == 'paint'\nProvides-Extra: paint")
-    pins = pack(tmp_path, kit, App(own, extras, tmp_path, needs))[1]
+    pins = pack(tmp_path, kit, App(own, extras, tmp_path, (needs,)))[1]
     assert ("brushes==1" in pins) == bool(extras)
 
 
@@ -255,7 +240,7 @@ def test_overrides_the_apps_copy_of_the_runtime(tmp_path: Path, kit: Path) -> No
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"{theirs}\n")
     own = wheel(tmp_path, "shop", "1", f"runtime @ {theirs.as_uri()}")
-    pins = pack(tmp_path, kit, App(own, folder=tmp_path, requirements=needs))[1]
+    pins = pack(tmp_path, kit, App(own, folder=tmp_path, requirements=(needs,)))[1]
     assert pins == ["redis==5", "runtime==1", "shop==1"]
 
 
@@ -268,7 +253,7 @@ def test_builds_and_reports_sibling_projects(tmp_path: Path, kit: Path) -> None:
     (workspace / "pyproject.toml").write_text('[tool.uv.workspace]\nmembers = ["*"]\n')
     project = workspace / "shop" / "pyproject.toml"
     project.write_text(project.read_text() + "[tool.uv.sources]\nshared = {workspace = true}\n")
-    app = App(wheel(tmp_path, "shop", "1", "shared"), folder=project.parent, requirements=project)
+    app = App(wheel(tmp_path, "shop", "1", "shared"), folder=project.parent, requirements=(project,))
     resolved, pins = pack(tmp_path, kit, app)
     assert resolved.siblings == {workspace / "shared"}
     assert "shared==1" in pins
@@ -291,7 +276,7 @@ def test_reports_a_conflict_with_its_line_and_the_hosts_python(
     file = folder / "pyproject.toml"
     file.write_text(f"[project]\n{project}\nname = 'shop'\nversion = '1'\n")
     (folder / "uv.toml").write_text(f"find-links = ['{tmp_path}/index']\n")
-    app = App(plain_folder.wheel(folder, "shop", tmp_path / "app"), folder=folder, requirements=file)
+    app = App(plain_folder.wheel(folder, "shop", tmp_path / "app"), folder=folder, requirements=(file,))
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
     assert cause in str(refused.value)
@@ -303,7 +288,7 @@ def test_finds_conflicts_in_included_files(tmp_path: Path, kit: Path) -> None:
     (tmp_path / "requirements.txt").write_text("-r more/base.txt\n")
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "base.txt").write_text("# ours\nRedis[hiredis] < 4\n")
-    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=tmp_path / "requirements.txt")
+    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=(tmp_path / "requirements.txt",))
     with pytest.raises(ReleaseError) as refused:
         pack(tmp_path, kit, app)
     assert refused.value.next_step.endswith("more/base.txt:2: Redis[hiredis] < 4")
@@ -317,7 +302,7 @@ def test_requirements_follow_included_files_and_locked_versions_but_not_the_apps
         base.write_text(included)
         packages = {"colours": locked, "shop": own}.items()
         lock.write_text("".join(f"[[package]]\nname = '{name}'\nversion = '{v}'\n" for name, v in packages))
-        return wheelhouse.requirements(App(wheel(tmp_path, "shop", str(own)), "", tmp_path, needs, lock))
+        return wheelhouse.requirements(App(wheel(tmp_path, "shop", str(own)), "", tmp_path, (needs,), lock))
 
     first = requirements("colours", 1, 1)
     assert requirements("colours", 1, 2) == first
@@ -334,5 +319,5 @@ def test_a_dependency_that_is_a_file_does_not_count_as_pinned(
     wheel(tmp_path / "index", "brushes")
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"--no-index\n--find-links index\n{line}\n")
-    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=needs)
+    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=(needs,))
     assert resolve(tmp_path, kit, app).pinned == pinned

@@ -158,7 +158,7 @@ def test_rejects_a_literal_password_in_requirements(tmp_path: Path, address: str
         tmp_path / "shop", **{"worker.py": "", "requirements.txt": f"--extra-index-url {address}\ncelery\n"}
     )
     if not refused:
-        assert make(tmp_path, "shop").requirements == tmp_path / "shop" / "requirements.txt"
+        assert make(tmp_path, "shop").requirements == (tmp_path / "shop" / "requirements.txt",)
         return
     with pytest.raises(ReleaseError, match=r"requirements\.txt has a password") as error:
         make(tmp_path, "shop")

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.ops.build import plain_folder
+from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.common.errors import ReleaseError
 
+POETRY = '[build-system]\nbuild-backend = "poetry.core.masonry.api"\n[tool.poetry]\n'
 #: A typical Django project, including files that must not be deployed.
 FILES = {
     "requirements.txt": "Django",
@@ -70,9 +71,15 @@ def test_deploys_a_folder_that_git_ignores_entirely(project: Path) -> None:
         ('[build-system]\nrequires = ["poetry-core"]\n[tool.poetry]\npackage-mode = false\n', False),
         ('[build-system]\nrequires = ["hatchling"]\n[tool.uv]\npackage = false\n', False),
         ('[build-system]\nrequires = ["hatchling"]\n', True),
+        (f'{POETRY}name = "store"\n', False),
+        (f'{POETRY}name = "Backend"\n', True),
+        (f'{POETRY}name = "store"\npackages = [{{include = "mysite", from = "backend"}}]\n', True),
         ('[project]\nname = "store"\n[tool.setuptools]\npackages = ["store"]\n', True),
     ],
-    ids=["tools alone", "uv init", "poetry without package", "uv without package", "hatch", "setuptools"],
+    ids=[
+        *("tools alone", "uv init", "poetry without package", "uv without package", "hatch"),
+        *("poetry --no-root", "poetry", "poetry with packages", "setuptools"),
+    ],
 )
 def test_pyproject_is_a_package_only_with_build_settings(project: Path, settings: str, package: bool) -> None:
     (project / "pyproject.toml").write_text(settings)
@@ -83,8 +90,8 @@ def test_pyproject_is_a_package_only_with_build_settings(project: Path, settings
     ("file", "advice"),
     [
         ("backend/requirements.txt", "store/backend"),
-        ("requirements/production.txt", "one line: -r requirements/production.txt"),
-        ("Pipfile", "pipenv requirements > requirements.txt"),
+        ("requirements/production.txt", "`dependency_files: [requirements/production.txt]`"),
+        ("backend/Pipfile", "store/backend"),
         ("shop.py", "such as celery"),
     ],
 )
@@ -92,6 +99,6 @@ def test_suggests_a_fix_for_a_folder_without_requirements(tmp_path: Path, file: 
     path = tmp_path / "store" / file
     path.parent.mkdir(parents=True)
     path.touch()
-    with pytest.raises(ReleaseError, match=r"neither a requirements\.txt nor a pyproject\.toml") as refused:
-        plain_folder.requirements(tmp_path / "store")
+    with pytest.raises(ReleaseError, match=r"has no requirements\.txt, Pipfile or") as refused:
+        dependencies.files(tmp_path / "store")
     assert advice in refused.value.next_step

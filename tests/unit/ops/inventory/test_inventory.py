@@ -374,7 +374,7 @@ MISTAKES = {
         {"x": "zzz: 5"},
         (
             "7: zzz: unknown key. Keys: celery_app, app_source, app_setup, dependency_groups,"
-            " exclude_packages, dependency_overrides, python, environment,"
+            " dependency_files, exclude_packages, dependency_overrides, python, environment,"
             " secrets, env_file, system_packages,"
             " writable, umask, working_directory,"
             " hooks, canary, service_backend, compose_networks, home, bind_address, port_base, ports,"

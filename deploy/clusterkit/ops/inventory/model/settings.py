@@ -77,7 +77,13 @@ class Settings(Model):
     `nautobot:setup`. Worker nodes, the scheduler and the import check call it."""
 
     dependency_groups: PackageNames = ()
-    """Groups from `[dependency-groups]` in the app's `pyproject.toml` to install with the app."""
+    """Dependency groups to install with the app: those of `[dependency-groups]`, Poetry or PDM in its
+    `pyproject.toml`, or the categories of its `Pipfile`, where `dev` means `[dev-packages]`."""
+
+    dependency_files: tuple[str, ...] = Field(default=(), strict=False)
+    """The files that list the app's dependencies, relative to its folder: requirements files such as
+    `requirements-prod.txt`, `pyproject.toml`, or one lock file. By default, the lock file of uv,
+    Poetry, PDM or Pipenv, or else `pyproject.toml`, `requirements.txt` or `Pipfile`."""
 
     exclude_packages: PackageNames = ()
     """Python packages to leave out of a release, although the app or a dependency requires them, such as
