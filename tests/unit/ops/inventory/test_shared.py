@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.state.records import inventory_edit
 from clusterkit.runtime import __version__
@@ -72,13 +71,12 @@ def test_a_changed_shared_file_is_deployed(inventory: Inventory) -> None:
     assert inventory.load().hooks.before_release == ("migrate",)
 
 
-def test_a_command_does_not_edit_a_shared_node(inventory: Inventory) -> None:
+def test_a_command_edits_a_copy_of_the_shared_nodes(inventory: Inventory) -> None:
     extend(inventory)
-    with pytest.raises(InventoryError, match="would also change other clusters"):
-        inventory_edit.set_of_node(inventory.load(), "cpu", "concurrency", 3)
-    extend(inventory, own=SETTINGS)
-    changed = inventory_edit.set_of_node(inventory.load(), "cpu", "concurrency", 3)
-    assert changed.worker_nodes[0].concurrency == 3
+    before = inventory.load().worker_nodes
+    for size in (3, 5):
+        changed = inventory_edit.set_of_node(inventory.load(), "cpu", "concurrency", size).worker_nodes
+        assert (changed[0].concurrency, changed[1:]) == (size, before[1:])
     assert (inventory.directory.parent / "shared.yml").read_text() == SETTINGS
 
 

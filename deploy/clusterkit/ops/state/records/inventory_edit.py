@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import re
+from typing import TYPE_CHECKING, Any, Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
@@ -19,21 +20,28 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
+_NODES: Final = re.compile(r"(?m)^worker_nodes:.*(\n(?!\w).*)*")
+
 
 def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     """Set ``key`` (such as `concurrency`) of worker node ``node`` in the inventory file.
 
+    Shared `worker_nodes` are first copied to the cluster's own file, so that no other cluster changes.
     Return the reloaded cluster, without the worker nodes of drained hosts.
 
     Raises:
         InventoryError: the node was not found, or the edited inventory is invalid. The file is unchanged.
     """
-    for file in reversed(_files(cluster)):  # in Ansible, the last file that defines a key wins
+    files = _files(cluster)[::-1]  # in Ansible, the last file that defines a key wins
+    for file, addition in [
+        *((file, "") for file in files),
+        *((file, _shared_nodes(cluster)) for file in files[:1]),
+    ]:
         text = file.read_text(encoding="utf-8")
-        entry = _entry(text, node)
+        entry = _entry(text + addition, node)
         if entry is None:
             continue
-        file.write_text(_changed(text, entry, key, value), encoding="utf-8")
+        file.write_text(_changed(text + addition, entry, key, value), encoding="utf-8")
         durable.flush(file)  # in place, to keep the file's owner, mode and links
         try:
             return _reloaded(cluster, node, key, value)
@@ -44,12 +52,6 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
                 next_step=f"set `{key}: {value}` in that file, then run `{cluster.command('cluster up')}`",
             ) from error
-    if (shared := cluster.shared_file) and _entry(shared.read_text(encoding="utf-8"), node):
-        raise InventoryError(
-            f"{shared}: worker node {node!r} is shared through `extends`,"
-            " so changing it would also change other clusters",
-            next_step=f"copy `worker_nodes` to {_files(cluster)[-1]} and run the command again",
-        )
     raise InventoryError(
         f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
         next_step=f"add `{{name: {node}, {key}: {value}}}` to `worker_nodes`, then run"
@@ -61,6 +63,16 @@ def _files(cluster: Cluster) -> list[Path]:
     folder = cluster.directory / "group_vars"
     files = [path for path in (folder / "all", *folder.glob("all.*")) if path.exists()]
     return sorted(file for path in files for file in (path.iterdir() if path.is_dir() else [path]))
+
+
+def _shared_nodes(cluster: Cluster) -> str:
+    """Return the lines of the `worker_nodes` that ``cluster`` takes from its shared file, or ""."""
+    if not cluster.shared_file or any(
+        _NODES.search(file.read_text(encoding="utf-8")) for file in _files(cluster)
+    ):
+        return ""
+    match = _NODES.search(cluster.shared_file.read_text(encoding="utf-8"))
+    return f"\n# These replace the nodes in {cluster.shared_file.name}.\n{match[0]}" if match else ""
 
 
 def _entry(text: str, node: str) -> CommentedMap | None:
