@@ -97,7 +97,7 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     assert "clusterkit init" in project.run("cluster", "up", code=13)
     printed = project.run("init")
     assert "proj.celery:app" in printed
-    assert printed.endswith(" clusterkit cluster up\n")
+    assert " clusterkit run -- python manage.py runserver" in printed
     assert " clusterkit check\n" in printed
 
     report = project.run("check", "--static")

@@ -25,6 +25,17 @@ def init(
     app: Annotated[
         str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: detect it.")
     ] = "",
+    named: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--from",
+            metavar="FILE",
+            exists=True,
+            dir_okay=False,
+            help="Read this Compose file or Procfile. Repeat to merge files, as with Compose's -f. If a name"
+            " has `prod`, the files are for `production`; otherwise for `local` and `compose`.",
+        ),
+    ] = None,
     package: Annotated[
         str, typer.Option(metavar="NAME==VERSION", help="Install the app from PyPI. Needs --app.")
     ] = "",
@@ -36,13 +47,14 @@ def init(
 ) -> None:
     """Add local, Compose and production inventories to an app's repository.
 
-    Reads the app, its workers, variables and Python version from the Compose files or the Procfile, or else
-    from the code. Runs none of them, and never overwrites a file.
+    Reads the app, its workers, variables, dependencies and Python version from the Compose files or the
+    Procfile, or else from the code. Runs none of them, and never overwrites a file.
 
     \b
     Examples:
       clusterkit init
       clusterkit init ../shop --app shop.worker:app
+      clusterkit init --from compose.yml --from compose.jobs.yml
       clusterkit init --package pretix==2026.8.0 --app pretix.celery_app
       clusterkit init --github
       clusterkit init --existing-servers production
@@ -50,12 +62,13 @@ def init(
     from clusterkit.ops.init import scaffold
 
     root = directory.resolve()
-    done = scaffold.init(root, app, github=github, existing=existing_servers, package=package)
+    chosen = tuple(path.parent.resolve() / path.name for path in named or ())
+    done = scaffold.init(root, app, github=github, existing=existing_servers, package=package, named=chosen)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     details: dict[str, str | list[str]] = {}
     sources: dict[str, list[str]] = {}
     if detected := done.found:
-        sources = {"taken": detected.declared.taken, "omitted": detected.declared.omitted}
+        sources = {"taken": detected.lines("taken"), "omitted": detected.lines("omitted")}
         details = {
             "app": detected.app,
             "queues": detected.all_queues(),
@@ -79,17 +92,16 @@ def init(
         "clusterkit" if resources.INSTALLED else quote(str(Path(sys.executable).with_name("clusterkit")))
     )
     change = "" if root == Path.cwd() else f"cd {quote(str(directory))} && "
-    print_line(
-        f"{'note':10}your web process reaches the cluster only with the files from `clusterkit producer"
-        " export`: docs/howto/producers.md"
-    )
     if existing_servers:
         print_line(
             f"{'note':10}write `broker_url: amqps://USER:PASSWORD@HOST/VHOST` and `result_url:"
             f" rediss://:PASSWORD@HOST/0` to {CLUSTERS}/{existing_servers}/secrets.yml, with mode 600"
         )
     print_line(f"{'next':10}{change}{program} check")
-    print_line(f"{'then':10}{program} cluster up")
+    print_line(f"{'then':10}{program} up")
+    if detected and not package:
+        command = "python manage.py runserver" if (detected.folder / "manage.py").exists() else "COMMAND"
+        print_line(f"{'then':10}{program} run -- {command}  # your web process, connected to the cluster")
 
 
 def schema() -> None:

@@ -13,13 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
 from clusterkit.ops.build import plain_folder, project, python_version
 from clusterkit.ops.build.declared.services import Project
-from clusterkit.ops.init.translate import Translation, translate
+from clusterkit.ops.init import django, installs, sources
+from clusterkit.ops.init.translate import Translation
 from clusterkit.ops.inventory.model.app import checked_source, locations
 from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
@@ -27,7 +28,7 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.rules import every
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
 _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftest)\.py")
 _SAMPLES: Final = re.compile(r"docs?|examples?")
@@ -72,17 +73,28 @@ class Detected:
     """The Python version and where it was found, for the user."""
     default_queue: str = "celery"
     declared: Translation = field(default_factory=Translation)
-    """What the Compose files or the Procfile say."""
+    """What the Compose files or the Procfile say about `local` and `compose`."""
+    production: Translation = field(default_factory=Translation)
+    hook: str = ""
+    """The command for `before_release`, or ""."""
     warnings: tuple[str, ...] = ()
+
+    def lines(self, label: Literal["taken", "omitted"]) -> list[str]:
+        """Return the lines that say where each key came from, or what was left out."""
+        common = getattr(self.declared, label)
+        own = [f"production: {line}" for line in getattr(self.production, label) if line not in common]
+        return list(dict.fromkeys(common + own))
 
     def all_queues(self) -> list[str]:
         """Return the queues that the code or a worker's command names."""
-        listed = (queue for node in self.declared.nodes for queue in node.get("queues", ()))
+        listed = (
+            queue for node in self.declared.nodes + self.production.nodes for queue in node.get("queues", ())
+        )
         return sorted({*self.queues, *self.sent_to, *listed})
 
-    def nodes(self) -> list[dict[str, Any]]:
+    def nodes(self, *, production: bool = False) -> list[dict[str, Any]]:
         """Return the `worker_nodes`: the declared workers, and one for the queues that those leave out."""
-        nodes = self.declared.nodes or [{"name": "default"}]
+        nodes = (self.production if production else self.declared).nodes or [{"name": "default"}]
         remaining = list(self.sent_to)
         if listed := {queue for node in nodes for queue in node.get("queues", ())}:
             remaining = sorted({self.default_queue, *self.queues, *self.sent_to} - listed)
@@ -94,8 +106,10 @@ class Detected:
         return [*nodes, extra] if remaining else nodes
 
 
-def detect(root: Path, app: str = "") -> Detected:
+def detect(root: Path, app: str = "", named: Sequence[Path] = ()) -> Detected:
     """Inspect the repository ``root``. ``app`` is the Celery app's name, if the user has given it.
+
+    ``named`` are the Compose files, or the Procfile, that the user has chosen.
 
     Raises:
         BadInputError: ``app`` is invalid, or it is empty and there is not exactly one app.
@@ -108,7 +122,7 @@ def detect(root: Path, app: str = "") -> Detected:
     )
     modules = {path: tree for path in files if (tree := _parse(path))}
     services = Project(root)
-    declared = translate(services, app)
+    declared, production = sources.translate_both(services, app, named)
     worker = declared.worker
     if declared.app:
         built = [path for path in files if worker and path.is_relative_to(worker.folder)]
@@ -125,14 +139,25 @@ def detect(root: Path, app: str = "") -> Detected:
         if _QUEUE_SETTING.fullmatch(setting) and setting.lower().endswith("default_queue")
         for queue in _strings([value])
     )
-    if worker and worker.image.python:
-        python = _supported(worker.image.python, worker.image_place)
-    else:
-        python = _python(folder, root)
+    images = [each for each in (production.worker, worker) if each and each.image.python]
+    python = _supported(images[0].image.python, images[0].image_place) if images else _python(folder, root)
     own_files = [path for path in files if path.is_relative_to(folder)]
-    problems = (*services.warnings, *_left_behind(services, declared, own_files))
+    installs.add(declared, folder)
+    installs.add(production, folder)
+    django.add_settings(production, folder)
+    hook, place = django.release_hook(root, folder, own_files)
+    if hook:
+        declared.taken.append(f"{place}: `{hook}`, as a hook that runs before each release")
+    for text, origin in (production.migrations | declared.migrations).items():
+        if text not in hook and origin != place:
+            declared.omitted.append(f"{origin}: `{text}`; run it yourself, or in `hooks`")
+    unread = production.worker.warnings if production.worker and not production.is_borrowed else ()
+    problems = tuple(
+        dict.fromkeys([*services.warnings, *unread, *_left_behind(services, declared, own_files)])
+    )
+    default_queue = min(defaults, default="celery")
     return Detected(
-        app, folder, queues, sent_to, *python, min(defaults, default="celery"), declared, problems
+        app, folder, queues, sent_to, *python, default_queue, declared, production, hook, problems
     )
 
 
@@ -140,7 +165,7 @@ def _left_behind(services: Project, declared: Translation, files: list[Path]) ->
     """Yield warnings about what the workers have only in Compose. ``files`` are the app's modules."""
     if not declared.worker:
         return
-    yield from dict.fromkeys(declared.worker.warnings)
+    yield from declared.worker.warnings
     values = {name: variable.value for name, variable in declared.worker.variables.items()}
     uses = services.host_uses(values)
     for path in files:

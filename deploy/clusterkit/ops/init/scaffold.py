@@ -22,7 +22,7 @@ from clusterkit.ops.build.tools import run
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.init.detect import Detected, detect, of_package
-from clusterkit.ops.init.translate import translate
+from clusterkit.ops.init.sources import translate_both
 from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.ops.inventory.model.existing import GUIDE
@@ -52,14 +52,20 @@ class Initialized:
     warnings: list[str] = field(default_factory=list)
 
 
-def init(
-    root: Path, app: str = "", *, github: bool = False, existing: str = "", package: str = ""
+def init(  # noqa: PLR0913 - one for each option
+    root: Path,
+    app: str = "",
+    *,
+    github: bool = False,
+    existing: str = "",
+    package: str = "",
+    named: tuple[Path, ...] = (),
 ) -> Initialized:
     """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
 
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
     ``existing`` names the cluster that gets `broker_url` and `result_url`. ``package`` is the requirement
-    of an app from a package index, such as `name==1.2`.
+    of an app from a package index, such as `name==1.2`. ``named`` are the files of `--from`.
     Inventories are written only if the project has none.
 
     Raises:
@@ -76,15 +82,17 @@ def init(
             f"--existing-servers {existing}: init does not create a cluster of that name",
             next_step=f"name {' or '.join(_CLUSTERS)}; for an inventory that you already have, see {GUIDE}",
         )
+    if named and package:
+        raise BadInputError("--from does not work with --package", next_step="remove one of the options")
     try:
         done = Initialized(None)
         if not loader.clusters(root):
-            done.found = of_package(root, app, package) if package else detect(root, app)
+            done.found = of_package(root, app, package) if package else detect(root, app, named)
             done.warnings += done.found.warnings
         new = (
             _inventories(root, done.found, existing, package)
             if done.found
-            else _missing_secrets(root, done.warnings)
+            else _missing_secrets(root, named, done.warnings)
         )
         new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
@@ -144,28 +152,39 @@ def _render(template: str, **values: Any) -> str:
 
 def _inventories(root: Path, found: Detected, existing: str, package: str) -> dict[Path, str]:
     source = [package] if package else os.path.relpath(found.folder, root / CLUSTERS / "local")
-    nodes = found.nodes()
-    # Compose cannot resize a node.
-    fixed = [
-        node | {"concurrency": node["concurrency"]["max"]}
-        if isinstance(node.get("concurrency"), dict)
-        else node
-        for node in nodes
-    ]
+    # Production's nodes are the shared ones, so that a cluster added later gets none for development.
+    shared = found.nodes(production=True)
     files = {
         root / SHARED_SETTINGS: _render(
-            "shared", found=found, nodes=fixed, variables={}, source=source, version=__version__
+            "shared",
+            found=found,
+            nodes=shared,
+            variables={},
+            source=source,
+            version=__version__,
+            package=package,
         )
     }
     port_bases = {"local": _port_base(root)}
     port_bases["compose"] = _port_base(root / "compose", taken=port_bases["local"])
     for name in (*_CLUSTERS, "compose"):
         folder = root / CLUSTERS / name
+        declared = found.production if name == "production" else found.declared
+        nodes = found.nodes(production=name == "production")
+        if name == "compose":  # which cannot resize a node
+            nodes = [
+                node | {"concurrency": node["concurrency"]["max"]}
+                if isinstance(node.get("concurrency"), dict)
+                else node
+                for node in nodes
+            ]
+        is_shared = _unnamed(nodes) == _unnamed(shared) and not declared.node_variables
         files[folder / "group_vars" / "all.yml"] = _render(
             name,
             found=found,
-            nodes=fixed if name == "compose" else nodes,
-            variables={} if name == "production" else found.declared.node_variables,
+            declared=declared,
+            nodes=[] if is_shared else nodes,
+            variables=declared.node_variables,
             port_base=port_bases.get(name),
             existing=name == existing,
         )
@@ -176,12 +195,16 @@ def _inventories(root: Path, found: Detected, existing: str, package: str) -> di
             )
         else:
             files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts", existing=name == existing)
-        if found.declared.secrets and name != "production":
-            files[folder / loader.SECRETS_FILE] = yaml.safe_dump(found.declared.secrets)
+        if declared.secrets:
+            files[folder / loader.SECRETS_FILE] = yaml.safe_dump(declared.secrets)
     return files
 
 
-def _missing_secrets(root: Path, warnings: list[str]) -> dict[Path, str]:
+def _unnamed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [node | {"name": ""} for node in nodes]
+
+
+def _missing_secrets(root: Path, named: tuple[Path, ...], warnings: list[str]) -> dict[Path, str]:
     """Return the secrets files that a new clone lacks. Secrets without a source add to ``warnings``."""
     files = {}
     for name in ("local", "compose"):
@@ -191,7 +214,7 @@ def _missing_secrets(root: Path, warnings: list[str]) -> dict[Path, str]:
             sources = [cluster.secrets, *(node.secrets for node in cluster.worker_nodes)]
             wanted = {key for secrets in sources for key in secrets if secrets[key].file == file.name}
             if wanted and not file.exists():
-                declared = translate(Project(root), cluster.celery_app).secrets
+                declared = translate_both(Project(root), cluster.celery_app, named)[0].secrets
                 if values := {key: declared[key] for key in wanted if key in declared}:
                     files[file] = yaml.safe_dump(values)
                 if missing := sorted(wanted - declared.keys()):
@@ -247,11 +270,17 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
             warnings.append(f"{error}: {error.next_step}")
     if found.folder != root or not _discovers_packages(root):
         return {}
-    file, name = root / "pyproject.toml", found.app.partition(":")[0].partition(".")[0]
+    from setuptools import discovery  # type: ignore[import-untyped]  # noqa: PLC0415 - slow
+
+    packages = [name for name in discovery.FlatLayoutPackageFinder.find(root) if "." not in name]
+    names = packages or discovery.FlatLayoutModuleFinder.find(root)
+    if len(names) != 1:  # discovery already fails, with or without deploy/
+        return {}
+    file = root / "pyproject.toml"
     setting = (
-        f"[tool.setuptools.packages.find]\ninclude = {json.dumps([name, f'{name}.*'])}"
-        if (root / name).is_dir()
-        else f"[tool.setuptools]\npy-modules = {json.dumps([name])}"
+        f"[tool.setuptools.packages.find]\ninclude = {json.dumps([names[0], f'{names[0]}.*'])}"
+        if packages
+        else f"[tool.setuptools]\npy-modules = {json.dumps(names)}"
     )
     # The setting would turn a plain folder into a package, and a table cannot be defined twice.
     if plain_folder.is_package(root):

@@ -19,7 +19,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.ops.build.declared.services import Project, Service, Variable
+    from clusterkit.ops.build.declared.services import Service, Variable
     from clusterkit.ops.build.declared.shell import Command
 
 
@@ -72,37 +72,26 @@ class Translation:
     common_secrets: list[str] = field(default_factory=list)
     node_variables: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The keys `environment` and `secrets` of each node that has its own variables."""
+    dependencies: dict[str, list[str]] = field(default_factory=dict)
+    """The keys `dependency_groups` and `dependency_files`."""
+    migrations: dict[str, str] = field(default_factory=dict)
+    """Each migration command of any service -> its place."""
+    is_borrowed: bool = False
+    """Whether the keys are for production, but come from a file that may be for development."""
     taken: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
 
 
-def translate(project: Project, app: str) -> Translation:
-    """Translate the first of the project's files that starts a worker. ``app`` is the user's choice, or "".
+def translate(declared: list[Service], app: str) -> Translation:
+    """Translate the ``declared`` services of one file. ``app`` is the user's choice, or "".
 
     Raises:
         BadInputError: the workers run several apps, and ``app`` is empty.
     """
     result = Translation(app)
-    files = [name for name, services in project.files.items() if any(each.is_worker for each in services)]
-    if not files:
-        result.omitted = [f"{name}: found no `celery worker` command" for name in project.files]
-        return result
-    result.omitted = [f"{name}: the workers come from {files[0]}" for name in files[1:]]
-    migrations = {
-        text: place for service in project.files[files[0]] for text, place in service.migrations.items()
-    }
-    result.omitted += [
-        f"{place}: `{text}`; run it yourself, or in `hooks`" for text, place in migrations.items()
-    ]
-    result.omitted += [
-        f"{place}: a command of `{service.name}` that may run Celery; if it does, add its worker node by hand"
-        for service in project.files[files[0]]
-        if all(
-            command.name != "flower" for command in service.commands
-        )  # those often wait with `celery inspect`
-        for place in service.unread
-    ]
-    commands = [(service, command) for service in project.files[files[0]] for command in service.commands]
+    result.migrations = {text: place for service in declared for text, place in service.migrations.items()}
+    commands = [(service, command) for service in declared for command in service.commands]
+    result.omitted += unread(declared)
     apps = {
         _app(service, command): command.place for service, command in commands if command.name == "worker"
     }
@@ -132,15 +121,24 @@ def translate(project: Project, app: str) -> Translation:
             result.omitted += service.omitted
     _add_stop_timeout(result, services)
     # The workers reach the database on their own networks, and the producers reach the broker on its.
-    brokers = [
-        each for each in project.files[files[0]] if re.search("rabbitmq|redis|valkey", each.image.base)
-    ]
+    brokers = [each for each in declared if re.search("rabbitmq|redis|valkey", each.image.base)]
     result.networks = sorted({name for each in (*services, *brokers) for name in each.networks} - {"default"})
     if services:
         result.worker = services[0]
         _add_variables(result, workers or {"": services[0]}, services)
     result.omitted = list(dict.fromkeys(result.omitted))
     return result
+
+
+def unread(declared: list[Service]) -> list[str]:
+    """Describe the commands that seem to run Celery, but gave no worker node."""
+    return [
+        f"{place}: a command of `{service.name}` that may run Celery; if it does, add its worker node by hand"
+        for service in declared
+        # Flower's services often wait with `celery inspect`.
+        if all(command.name != "flower" for command in service.commands)
+        for place in service.unread
+    ]
 
 
 def _add_stop_timeout(result: Translation, services: list[Service]) -> None:
@@ -273,8 +271,6 @@ def _add_variables(result: Translation, workers: dict[str, Service], services: l
             f"later changes to {', '.join(result.secrets)}: each {SECRETS_FILE} has a copy, so edit it too"
             " when you change a value in .env or elsewhere"
         )
-    if any(each.variables or each.env_files for each in workers.values()):
-        result.omitted.append("the variables for `production`: only `local` and `compose` get these values")
     if worker.image.installs_packages:
         result.omitted.append(
             f"{worker.image_place}: its packages; list those that tasks need in `system_packages`"

@@ -122,7 +122,7 @@ def test_warns_about_missing_requirements(shop: Path) -> None:
     (shop / "jobs/requirements.txt").unlink()
     output = CliRunner().invoke(app, ["init", str(shop)]).output
     assert "write a requirements.txt" in output
-    assert "clusterkit producer export" in " ".join(output.split())
+    assert "clusterkit run -- COMMAND" in " ".join(output.split())
 
 
 @pytest.mark.parametrize("module", ["shop/__init__.py", "shop.py"])

@@ -119,7 +119,7 @@ def test_check_names_hosts_and_volumes_that_only_compose_has(shop: Path) -> None
     scaffold.init(shop)
     assert findings("local")["compose-host"] == ["DATABASE_URL names the host db"]
     assert findings("local")["shared-volume"] == [
-        "compose.yaml: a worker shares uploads:/srv/uploads with web"
+        "compose.yaml + compose.override.yaml: a worker shares uploads:/srv/uploads with web"
     ]
     secrets = shop / "deploy/clusters/local/secrets.yml"
     secrets.write_text(secrets.read_text().replace("@db/", "@127.0.0.1/"))
@@ -323,7 +323,7 @@ def test_no_worker_gets_remap_sigterm(tmp_path: Path) -> None:
     cluster = loader.load("local", tmp_path)
     assert check.dotenv_only(cluster, app_environment.load(cluster)) == ["REMAP_SIGTERM"]
     with (tmp_path / "deploy/clusters/local/group_vars/all.yml").open("a") as settings:
-        settings.write("\n  - {name: more, environment: {REMAP_SIGTERM: SIGQUIT}}\n")
+        settings.write("worker_nodes: [{name: more, environment: {REMAP_SIGTERM: SIGQUIT}}]\n")
     with pytest.raises(ClusterkitError, match="kill its running tasks"):
         loader.load("local", tmp_path)
 

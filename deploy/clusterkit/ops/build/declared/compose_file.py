@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 from dataclasses import dataclass, replace
 from functools import reduce
@@ -117,26 +116,9 @@ class Definition(BaseModel, extra="allow"):
         return texts | {f"environment.{name}": text for name, text in self.environment.items()}
 
 
-def find(root: Path) -> list[list[Path]]:
-    """Return each Compose file near ``root`` with its override file. Compose's default file is the first."""
-    # The last two names are those of cookiecutter-django.
-    patterns = ("*compose*.y*ml", "*/*compose*.y*ml", "*/*/*compose*.y*ml", "local.yml", "production.yml")
-    groups: dict[Path, list[Path]] = {}
-    for path in sorted({path for pattern in patterns for path in root.glob(pattern)}, key=_rank):
-        if not _is_exported(path) and not re.match(
-            r"\.(?!docker)|node_modules/|tests?/", str(path.relative_to(root))
-        ):
-            groups.setdefault(path.with_name(path.stem.removesuffix(".override")), []).append(path)
-    return list(groups.values())
-
-
-def _is_exported(file: Path) -> bool:
+def is_exported(file: Path) -> bool:
+    """Return whether `clusterkit compose export` wrote ``file``."""
     return any((folder / ".clusterkit-export").exists() for folder in file.parents[:2])
-
-
-def _rank(path: Path) -> tuple[object, ...]:
-    is_default = path.stem in {"compose", "docker-compose"}
-    return len(path.parts), not is_default, not re.search("dev|local", path.stem), path.stem, path
 
 
 @dataclass
@@ -196,7 +178,7 @@ class Reader:
         parents = (*self.parents, file.resolve())
         for entry in entries:
             files = [absolute(self.folder, name) for name in entry.path]
-            if files and not any(_is_exported(path) or path.resolve() in parents for path in files):
+            if files and not any(is_exported(path) or path.resolve() in parents for path in files):
                 folder = absolute(self.folder, entry.project_directory or str(files[0].parent))
                 dotenvs = [absolute(self.folder, name) for name in entry.env_file]
                 services |= replace(self, folder=folder, parents=parents).read(files, dotenvs)

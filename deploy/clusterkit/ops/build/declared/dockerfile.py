@@ -31,6 +31,8 @@ class Image:
     installs_packages: bool = False
     variables: dict[str, str] = field(default_factory=dict)
     files: list[tuple[str, Path]] = field(default_factory=list)
+    runs: list[list[str]] = field(default_factory=list)
+    """The words of each RUN command, also of the stages that files come from. A `.txt` file is its source."""
 
     @property
     def python(self) -> str:
@@ -73,10 +75,22 @@ def read(file: Path, context: Path, target: str, arguments: dict[str, str]) -> I
                 place = posixpath.join(image.workdir, destination)
                 for source in (context / name.lstrip("/") for name in sources):
                     image.files += [(f"{place}/{source.name}", source), (place, source)]
+            case "COPY", _ if pairs.get("--from") in stages:
+                image.runs = stages[pairs["--from"]].runs + image.runs
             case "ENTRYPOINT", _:
                 image.entrypoint = text
             case "CMD", _:
                 image.command = text
             case "RUN", _:
                 image.installs_packages |= bool({"apt", "apt-get", "apk"}.intersection(words))
+                for command in shell.split(text):
+                    expanded = (env_files.expand(word, arguments | image.variables) for word in command)
+                    image.runs.append([_resolved(word, image, context) for word in expanded])
     return stages.get(target, image)
+
+
+def _resolved(word: str, image: Image, context: Path) -> str:
+    if not word.endswith(".txt") or env_files.UNKNOWN in word:
+        return word
+    mounted = context / word.lstrip("/")  # as by `RUN --mount=type=bind`
+    return str(image.source_of(word) or (mounted if mounted.is_file() else word))

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from clusterkit.ops.build import plain_folder
-from clusterkit.ops.build.declared import compose_file, dockerfile, shell
+from clusterkit.ops.build.declared import compose_file, dockerfile, search, shell
 from clusterkit.ops.inventory import env_files
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from clusterkit.ops.build.declared.compose_file import Definition
 
@@ -79,9 +79,14 @@ class Project:
         #: The host names on Compose's network.
         self.hosts: set[str] = set()
         #: The services of each Compose file and of the Procfile, the preferred file first.
-        self.files = {self._name(files[0]): self._compose(files) for files in compose_file.find(root)}
-        if (root / "Procfile").is_file():
-            self.files["Procfile"] = list(self._procfile())
+        self.files = dict(map(self.read, search.find(root)))
+
+    def read(self, files: Sequence[Path], *, use_dotenv: bool = True) -> tuple[str, list[Service]]:
+        """Return a name for ``files``, and their services. Several Compose files are merged, as by `-f`."""
+        is_procfile = files[0].name.startswith("Procfile")
+        dotenvs = None if use_dotenv else [Path(os.devnull)]
+        services = list(self._procfile(files[0])) if is_procfile else self._compose(list(files), dotenvs)
+        return " + ".join(map(self._name, files)), services
 
     def host_in(self, setting: str) -> str:
         """Return the Compose-only host that ``setting`` (`NAME=value`, or a line of code) names, or ""."""
@@ -123,19 +128,19 @@ class Project:
         is_private = ".env" in file.name or not self._ignored.isdisjoint([file, *file.parents])
         return file.is_relative_to(self.root.resolve()) and not is_private
 
-    def _procfile(self) -> Iterator[Service]:
-        for number, line in shell.lines((self.root / "Procfile").read_text(errors="replace")):
+    def _procfile(self, file: Path) -> Iterator[Service]:
+        for number, line in shell.lines(file.read_text(errors="replace")):
             name, _, command = line.partition(":")
             service = Service(name.strip(), self.root, dockerfile.Image(files=[("/", self.root)]))
             if (self.root / ".env").is_file():  # as `heroku local` and foreman do
                 self._add_env_file(service, self.root / ".env", {})
-            self._scan(service, command, f"Procfile:{number}", is_public=True)
+            self._scan(service, command, f"{self._name(file)}:{number}", is_public=True)
             yield service
 
-    def _compose(self, files: list[Path]) -> list[Service]:
+    def _compose(self, files: list[Path], dotenvs: list[Path] | None = None) -> list[Service]:
         folder = files[0].parent.absolute()
         reader = compose_file.Reader(self.root, folder, self.warnings, {"PWD": str(folder)})
-        definitions = reader.read(files)
+        definitions = reader.read(files, dotenvs)
         builds = {each.image: each for each in definitions.values() if each.image and each.build}
         for name, definition in definitions.items():
             if not definition.build and (builder := builds.get(definition.image)):

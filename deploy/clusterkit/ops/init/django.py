@@ -1,0 +1,74 @@
+"""Find a project's migration command, and Django's settings module for production."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.build import plain_folder
+from clusterkit.ops.build.declared import shell
+from clusterkit.ops.build.declared.search import DEVELOPMENT
+from clusterkit.runtime.core.config.app_setup import MANAGE
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from clusterkit.ops.init.translate import Translation
+
+_SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
+#: Settings that name a database server. A SQLite file would be in the release, which is read-only on hosts.
+_SERVER: Final = re.compile(r"(?m)^[^#\n]*(backends\.(?!sqlite)(postg|mysql|oracle)|DATABASE_URL|env\.db)")
+
+
+def release_hook(root: Path, folder: Path, modules: list[Path]) -> tuple[str, str]:
+    """Return the command for `before_release` and its source, or two empty strings.
+
+    ``folder`` is the app's project in the repository ``root``, and ``modules`` are its Python files.
+    """
+    for number, line in shell.lines(_text(root / "Procfile")):
+        name, _, command = line.partition(":")
+        # The hooks of a package run without the project's other files.
+        can_run = not plain_folder.is_package(folder) or command.split()[:2] == ["python", MANAGE]
+        if name.strip() == "release" and folder == root and can_run:
+            return command.strip(), f"Procfile:{number}"
+    manage = _manage(folder)
+    if manage and any("DATABASES" in text and _SERVER.search(text) for text in map(_text, modules)):
+        return f"python {manage.relative_to(folder)} migrate --noinput", str(manage.relative_to(root))
+    return "", ""
+
+
+def add_settings(production: Translation, folder: Path) -> None:
+    """Give ``production`` a settings module, unless it has one. The code's default is for development."""
+    manage = _manage(folder)
+    default = re.search(rf"{_SETTINGS}\W+([\w.]+)", _text(manage)) if manage else None
+    if not (manage and default) or _SETTINGS in {*production.environment, *production.common_secrets}:
+        return
+    if production.worker and production.env_files:
+        files = production.worker.env_files
+        if _SETTINGS in production.worker.variables or not all(files.values()):  # a clone lacks the files
+            return
+    for package in (default[1], default[1].rpartition(".")[0]):
+        for name in ("production", "prod", "settings_production", "settings_prod"):
+            module = f"{package}.{name}".lstrip(".")
+            if (file := manage.parent / f"{module.replace('.', '/')}.py").is_file():
+                production.environment[_SETTINGS] = module
+                production.taken.append(f"{file.relative_to(folder)}: {_SETTINGS}, instead of {default[1]}")
+                return
+    if DEVELOPMENT.search(default[1]):
+        production.common_secrets.append(_SETTINGS)
+    production.omitted.append(
+        f"{_SETTINGS}; set it if the default, {default[1]}, has DEBUG or other development values"
+    )
+
+
+def _manage(folder: Path) -> Path | None:
+    nested = [] if plain_folder.is_package(folder) else sorted(folder.glob(f"*/{MANAGE}"))
+    files = [*folder.glob(MANAGE)] or nested
+    return files[0] if len(files) == 1 and "django" in _text(files[0]).lower() else None
+
+
+def _text(file: Path) -> str:
+    try:
+        return file.read_text(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,190 @@
+"""Which files `init` follows for each cluster, and the hook and dependencies that it writes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from clusterkit.entry.main import app
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.init import scaffold
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.runtime.errors import BadInputError
+from tests.unit.ops.build.test_app_wheel import git, write
+from tests.unit.ops.init.test_detect import APP
+
+DEVELOPMENT = "command: celery -A shop worker -P solo, environment: {DEBUG: 1, KEY: for-developers}"
+PRODUCTION = "command: celery -A shop worker -c 8, environment: {MODE: live}"
+MANAGE = 'import django\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.local")'
+POSTGRES = 'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
+GROUPS = '[project]\ndependencies = ["celery"]\n[dependency-groups]\ndev = ["a"]\njobs = ["b"]\n'
+
+
+def compose(keys: str, image: str = "image: shop, ") -> str:
+    return f"services: {{jobs: {{{image}{keys}}}}}"
+
+
+def init(root: Path, files: dict[str, str], *options: str) -> dict[str, Any]:
+    write(root, **{"shop.py": APP, **files})
+    git(root, "init")
+    result = CliRunner().invoke(app, ["init", str(root), "--json", *options], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    report: dict[str, Any] = json.loads(result.stdout)
+    return report
+
+
+def worker(root: Path, name: str) -> tuple[str, object, object]:
+    """Return the pool, the concurrency and the variables of the only node of the cluster ``name``."""
+    cluster = loader.load(name, root)
+    (node,) = cluster.worker_nodes
+    return node.pool, node.concurrency, app_environment.load(cluster).of(f"worker-{node.name}")
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"compose.yml": compose(DEVELOPMENT), "compose.prod.yml": compose(PRODUCTION)},
+        {"compose.yml": compose(DEVELOPMENT), "compose.prod.yml": compose(PRODUCTION, image="")},
+        {
+            "docker-compose.local.yml": compose(DEVELOPMENT),
+            "docker-compose.production.yml": compose(PRODUCTION),
+        },
+        {"compose.yml": compose(DEVELOPMENT), "ops/prod/compose.yml": compose(PRODUCTION)},
+        {"compose.yml": compose(DEVELOPMENT), "Procfile": "jobs: MODE=live celery -A shop worker -c 8"},
+    ],
+    ids=["two files", "an overlay", "cookiecutter", "a folder", "a Procfile"],
+)
+def test_each_cluster_follows_its_own_file(tmp_path: Path, files: dict[str, str]) -> None:
+    init(tmp_path, files)
+    for name in ("local", "compose"):
+        assert worker(tmp_path, name)[::2] == ("solo", {"DEBUG": "1", "KEY": "for-developers"})
+    assert worker(tmp_path, "production") == ("prefork", 8, {"MODE": "live"})
+
+
+@pytest.mark.parametrize("name", ["compose.override.yml", "compose.dev.yml"])
+def test_production_gets_the_nodes_without_the_development_overlay(tmp_path: Path, name: str) -> None:
+    init(tmp_path, {"compose.yml": compose(PRODUCTION), name: compose(DEVELOPMENT, image="")})
+    assert worker(tmp_path, "local")[::2] == ("solo", {"DEBUG": "1", "KEY": "for-developers", "MODE": "live"})
+    assert worker(tmp_path, "production") == ("prefork", 8, {})
+
+
+@pytest.mark.parametrize("overlay", [{}, {"compose.prod.yml": compose("restart: always", image="")}])
+def test_production_says_what_it_does_not_inherit(tmp_path: Path, overlay: dict[str, str]) -> None:
+    omitted = init(tmp_path, {"compose.yml": compose(DEVELOPMENT), **overlay})["omitted"]
+    assert worker(tmp_path, "production")[::2] == ("prefork", {})
+    assert "production: compose.yml:1: --pool solo, which may be meant for development" in omitted
+    assert any(line.startswith("production: compose.yml: DEBUG, KEY, which") for line in omitted)
+
+
+def test_production_takes_nothing_from_this_machines_dotenv(tmp_path: Path) -> None:
+    keys = (
+        "command: celery -A shop worker -P $POOL -c $SIZE, env_file: [.env, .env.prod], environment: [TOKEN]"
+    )
+    files = {
+        "compose.prod.yml": compose(keys),
+        ".env": "TOKEN=mine\nPOOL=solo\nSIZE=1\nDEBUG=1",
+        ".env.prod": "A=b",
+    }
+    init(tmp_path, files)
+    with pytest.raises(PreflightError, match="TOKEN"):
+        worker(tmp_path, "production")
+    (secrets := tmp_path / "deploy/clusters/production/secrets.yml").touch(0o600)
+    secrets.write_text("TOKEN: real")
+    assert worker(tmp_path, "production") == ("prefork", "auto", {"A": "b", "TOKEN": "real"})
+
+
+@pytest.mark.parametrize("name", ["compose.prod.yml", "compose.staging.yml"])
+def test_a_local_cluster_does_not_get_a_deployments_database(tmp_path: Path, name: str) -> None:
+    init(tmp_path, {name: compose(PRODUCTION)})
+    assert worker(tmp_path, "local") == ("prefork", 8, {})
+
+
+def test_from_merges_the_files_that_it_names(tmp_path: Path) -> None:
+    files = {
+        "compose.yml": compose(DEVELOPMENT),
+        "base.yml": compose("command: celery -A shop worker -c 2, environment: {A: x, B: x}"),
+        "more.yml": compose("environment: {B: y}", image=""),
+    }
+    init(tmp_path, files, f"--from={tmp_path}/base.yml", f"--from={tmp_path}/more.yml")
+    assert worker(tmp_path, "local") == ("prefork", 2, {"A": "x", "B": "y"})
+    assert worker(tmp_path, "production") == ("prefork", 2, {})
+
+
+def test_from_refuses_a_file_without_a_worker(tmp_path: Path) -> None:
+    write(tmp_path, **{"shop.py": APP, "web.yml": compose("command: gunicorn shop")})
+    with pytest.raises(BadInputError, match=r"--from web\.yml: found no `celery worker`"):
+        scaffold.init(tmp_path, named=(tmp_path / "web.yml",))
+    assert not (tmp_path / "deploy").exists()
+
+
+def test_equal_worker_nodes_are_written_once(tmp_path: Path) -> None:
+    init(tmp_path, {"compose.yml": compose(PRODUCTION), "Procfile": "worker: celery -A shop worker -c 8"})
+    files = [file.name for file in tmp_path.glob("deploy/**/*.yml") if "worker_nodes" in file.read_text()]
+    assert files == ["shared.yml"]
+    assert [producer.name for producer in loader.load("production", tmp_path).producers] == ["web"]
+
+
+@pytest.mark.parametrize(
+    ("files", "hooks"),
+    [
+        ({"manage.py": MANAGE, "settings.py": POSTGRES}, ["python manage.py migrate --noinput"]),
+        ({"src/manage.py": MANAGE, "settings.py": POSTGRES}, ["python src/manage.py migrate --noinput"]),
+        ({"manage.py": MANAGE, "settings.py": POSTGRES.replace("postgresql", "sqlite3")}, []),
+        ({"manage.py": "import flask_script", "settings.py": POSTGRES}, []),
+        ({"Procfile": "release: alembic upgrade head && ./seed"}, ["alembic upgrade head && ./seed"]),
+    ],
+)
+def test_writes_the_migration_hook(tmp_path: Path, files: dict[str, str], hooks: list[str]) -> None:
+    init(tmp_path, files)
+    assert list(loader.load("production", tmp_path).hooks.before_release) == hooks
+
+
+def test_production_gets_djangos_settings_for_production(tmp_path: Path) -> None:
+    init(tmp_path, {"manage.py": MANAGE, "config/production.py": ""})
+    assert worker(tmp_path, "production")[2] == {"DJANGO_SETTINGS_MODULE": "config.production"}
+    assert worker(tmp_path, "local")[2] == {}
+
+
+def test_production_is_refused_while_django_would_use_its_development_settings(tmp_path: Path) -> None:
+    init(tmp_path, {"manage.py": MANAGE})
+    with pytest.raises(PreflightError, match="DJANGO_SETTINGS_MODULE"):
+        worker(tmp_path, "production")
+
+
+@pytest.mark.parametrize(
+    ("steps", "local", "production"),
+    [
+        ("RUN --mount=type=cache,target=/cache uv sync --locked", "dev", ""),
+        ("RUN uv sync --no-dev --group jobs\nFROM python\nCOPY --from=build /app /app", "jobs", "jobs"),
+        ("RUN uv sync --all-groups", "dev jobs", "jobs"),
+        ("RUN pip install poetry && poetry install --no-root --without=dev", "jobs", "jobs"),
+        ("RUN poetry install --only main", "", ""),
+        ("RUN if [ -n x ]; then uv sync; fi", "", ""),
+        ("ARG KIND=local\nCOPY lists .\nRUN pip install -r ${KIND}.txt", "lists/local.txt", ""),
+        ("COPY . .\nRUN python -m pip install -r lists/base.txt", "lists/base.txt", "lists/base.txt"),
+    ],
+)
+def test_installs_what_the_image_installs(tmp_path: Path, steps: str, local: str, production: str) -> None:
+    files = {"pyproject.toml": GROUPS, "lists/base.txt": "celery", "lists/local.txt": "-r base.txt"}
+    files["compose.yml"] = compose(PRODUCTION, image="build: ., ")
+    init(tmp_path, files | {"Dockerfile": f"FROM python AS build\n{steps}"})
+    for name, expected in (("local", local), ("production", production)):
+        cluster = loader.load(name, tmp_path)
+        assert [*cluster.dependency_groups, *cluster.dependency_files] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("folders", "advice"), [(["store"], '["store", "store.*"]'), (["store", "config"], "")]
+)
+def test_setuptools_advice_names_the_package_that_was_found_before(
+    tmp_path: Path, folders: list[str], advice: str
+) -> None:
+    files = {f"{folder}/__init__.py": "" for folder in folders} | {"pyproject.toml": GROUPS}
+    warnings = init(tmp_path, files)["warnings"]
+    assert [warning.partition("include = ")[2] for warning in warnings] == ([advice] if advice else [])
+    assert (tmp_path / "pyproject.toml").read_text() == GROUPS
