@@ -154,6 +154,21 @@ def test_goes_from_the_overview_to_a_burst_and_retries_all_of_it(page: Page, fai
     page.get_by_text(f"failed retry count={number} {drill.DRILL}").wait_for()
 
 
+def test_counts_the_messages_that_the_history_lacks(page: Page, failing: Failing) -> None:
+    failing.send(range(1))
+    show(page, f"search={failing.mark}", 1)
+    (letter,), listed = failing.kept(), page.request.get("/tasks?state=failed&limit=1000&format=json").json()
+    # The history does not know that the messages of earlier tests were purged. This test precedes those with
+    # thousands of failures, so that one list has them all.
+    number = sum(task["is_retryable"] for task in listed["listing"]["tasks"]) + 2
+    with transport.connected(failing.cluster.model) as connection:
+        for _ in range(number):
+            copy = replace(letter.message, headers=letter.message.headers | {"id": str(uuid.uuid4())})
+            connection.default_channel.basic_publish_confirm(copy.to_publish(), FAILED, FAILED)
+    page.get_by_text(re.compile(rf"keeps {number + 1:,} failed tasks[\s\S]*lacks at least")).wait_for()
+    browser.check_layout(page, "tasks-unlisted")
+
+
 @pytest.mark.parametrize("number", [5, pytest.param(5_000, marks=pytest.mark.long)])
 def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
     def ask() -> dict[str, Any]:
@@ -219,20 +234,6 @@ def test_retries_and_drops_a_dead_letter(page: Page, failing: Failing) -> None:
         browser.confirm(page, verb)
         page.get_by_text(re.compile(rf"Finished\. {verb[:4]}\w+ 1 of 1\.")).wait_for()
     assert not dead_letters.count(failing.cluster.model)
-
-
-def test_counts_the_messages_that_the_history_lacks(page: Page, failing: Failing) -> None:
-    failing.send(range(1))
-    show(page, f"search={failing.mark}", 1)
-    (letter,), listed = failing.kept(), page.request.get("/tasks?state=failed&limit=1000&format=json").json()
-    # The history does not know that the messages of earlier tests were purged.
-    number = sum(task["is_retryable"] for task in listed["listing"]["tasks"]) + 2
-    with transport.connected(failing.cluster.model) as connection:
-        for _ in range(number):
-            copy = replace(letter.message, headers=letter.message.headers | {"id": str(uuid.uuid4())})
-            connection.default_channel.basic_publish_confirm(copy.to_publish(), FAILED, FAILED)
-    page.get_by_text(re.compile(rf"keeps {number + 1:,} failed tasks[\s\S]*lacks at least")).wait_for()
-    browser.check_layout(page, "tasks-unlisted")
 
 
 def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
