@@ -47,16 +47,17 @@ class Inbox:
         self._count = self._size = 0
         #: The messages that the caller has yet to take.
         self.messages: deque[Any] = deque()
-        if not self._names or not self._declare():
+        if not self._names or not self._declare(self._names[0]):
             self._save([f"{EVENTS}.{uuid.uuid4()}", *self._names])
-            self._declare()
+            self._declare(self._names[0])
         self.repair()
+        self.channel = connection.channel()
+        self.channel.auto_decode = False
         self.channel.basic_qos(0, PREFETCH, a_global=False)
         self.channel.basic_consume(self._names[0], callback=self._receive, exclusive=True)
 
-    def _declare(self) -> bool:
-        self.channel = self._connection.channel()
-        self.channel.auto_decode = False
+    def _declare(self, name: str) -> bool:
+        """Declare a queue. Return False if it is on a broker node that is down."""
         arguments = {
             "x-queue-type": "classic",
             "x-queue-mode": "lazy",  # before 3.12, RabbitMQ would keep the backlog in memory
@@ -66,8 +67,9 @@ class Inbox:
             "x-expires": _EXPIRES,
         }
         try:
-            self.channel.queue_declare(self._names[0], durable=True, auto_delete=False, arguments=arguments)
-        except NotFound:  # the broker node that has the queue is down
+            with self._connection.channel() as channel:
+                channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
+        except NotFound:
             return False
         return True
 
@@ -86,7 +88,7 @@ class Inbox:
             with contextlib.suppress(NotFound, AccessRefused):
                 channel.queue_bind(self._names[0], notices.EXCHANGE, "#")
             for former in self._names[1:]:
-                with contextlib.suppress(NotFound):
+                if self._declare(former):  # a failed deletion would close the whole connection
                     channel.queue_delete(former)
                     self._save([name for name in self._names if name != former])
 
