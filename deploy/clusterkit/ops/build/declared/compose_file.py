@@ -10,7 +10,7 @@ from operator import getitem
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
-from pydantic import BaseModel, BeforeValidator, ValidationError, ValidationInfo, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError, ValidationInfo, model_validator
 
 from clusterkit.ops.inventory import env_files, yaml_source
 from clusterkit.ops.inventory.yaml_source import Document  # noqa: TC001
@@ -51,7 +51,8 @@ _Command = Annotated[
 ]
 
 
-class _Build(BaseModel, extra="allow"):
+class _Build(BaseModel):
+    model_config = ConfigDict(extra="allow")
     context: str = "."
     dockerfile: str = "Dockerfile"
     target: str = ""
@@ -80,9 +81,10 @@ class _File(BaseModel):
     services: dict[str, dict[str, Any] | None] | None = None
 
 
-class Definition(BaseModel, extra="allow"):
+class Definition(BaseModel):
     """A Compose service after interpolation. Its relative paths start at ``folder``."""
 
+    model_config = ConfigDict(extra="allow")
     folder: Path = Path()
     places: dict[str, str] = {}
     """`file:line` of each key, of each of `texts`, and of the service under ""."""
