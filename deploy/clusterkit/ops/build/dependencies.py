@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import email
 import hashlib
+import os
 import platform
 import re
 import shutil
@@ -60,9 +62,14 @@ def files(
             next_step="choose one in the inventory: "
             + " or ".join(f"`dependency_files: [{name}]`" for name in locks),
         )
+    poetry, is_listed = _tool(folder, "poetry"), "dependencies" in pyproject(folder).get("project", {})
+    if folder / "pyproject.toml" in paths and "dependencies" in poetry and not is_listed:
+        raise ReleaseError(
+            "dependency_files: only Poetry reads [tool.poetry.dependencies] in pyproject.toml",
+            next_step="name poetry.lock instead, or remove dependency_files",
+        )
     if paths:
         return paths
-    poetry, is_listed = _tool(folder, "poetry"), "dependencies" in pyproject(folder).get("project", {})
     has_list = (folder / "requirements.txt").exists() and not is_listed
     is_plain = not plain_folder.is_package(folder)
     defaults = {
@@ -167,12 +174,20 @@ def export(app: App, python: str, excluded: Sequence[str]) -> str:
     if tool == "uv":  # the resolver takes local packages from pyproject.toml
         options = ["export", "--locked", "--no-default-groups", "--no-emit-local", "--no-annotate"]
         options += [*_each("--extra", extras), *_each("--group", app.groups), *_each("--prune", excluded)]
-        options += ["--python", _interpreter(folder, python)]
+        options += ["--python", _interpreter(app, python)]
     elif tool == "poetry":
         options = ["export", "--no-interaction", "--with-credentials", *_each("--extras", extras)]
         options += _each("--with", app.groups)
     elif tool == "pdm":
+        _check_locked_groups(app.lock, [*extras, *app.groups])
         check = ["lock", "--check"]
+        # Otherwise PDM would create .venv in the project.
+        command[:0] = [
+            "env",
+            f"PDM_PYTHON={_interpreter(app, python)}",
+            "PDM_USE_VENV=0",
+            "PDM_CHECK_UPDATE=0",
+        ]
         options = ["export", "--expandvars", *_each("--group", [*extras, *app.groups])]
         options += [] if app.groups else ["--prod"]
     else:
@@ -184,6 +199,8 @@ def export(app: App, python: str, excluded: Sequence[str]) -> str:
         try:
             if tool == "poetry" and not is_locked:  # in a copy, to leave the project unchanged
                 check, folder = ["lock"], Path(shutil.copy(folder / "pyproject.toml", temporary)).parent
+                path = os.pathsep.join([str(Path(_interpreter(app, python)).parent), os.environ["PATH"]])
+                command[:0] = ["env", "-u", "VIRTUAL_ENV", f"PATH={path}", "POETRY_VIRTUALENVS_IN_PROJECT=1"]
             if check:
                 run([*command, *check], f"`{tool} {' '.join(check)}` for {app.lock}", folder)
             text = run([*command, *options], f"`{tool} {options[0]}` for {app.lock}", folder)
@@ -196,13 +213,20 @@ def export(app: App, python: str, excluded: Sequence[str]) -> str:
     return re.sub(r"(?m)^(-e )?\.(\[.*\])?$", "", text.replace("\\\n", ""))  # the app itself
 
 
+def _check_locked_groups(lock: Path, names: list[str]) -> None:
+    """Raise `ReleaseError` for an extra or group that ``lock`` lacks, which `pdm export` 2.29 omits."""
+    locked = map(canonicalize_name, pyproject(lock.parent, lock.name).get("metadata", {}).get("groups", ()))
+    if missing := ",".join(sorted({*map(canonicalize_name, names)}.difference(locked))):
+        raise ReleaseError(f"{lock} lacks the groups {missing}", next_step="run `pdm lock --group :all`")
+
+
 def _each(option: str, values: Sequence[str]) -> list[str]:
     return [f"{option}={value}" for value in values]
 
 
-def _interpreter(folder: Path, python: str) -> str:
+def _interpreter(app: App, python: str) -> str:
     """Return an interpreter that the project allows, or a specifier for uv to find one by."""
-    required: str = pyproject(folder).get("project", {}).get("requires-python", "")
+    required = email.message_from_string(wheels.metadata(app.wheel)).get("Requires-Python", "")
     if platform.python_version() in SpecifierSet(required):
         return sys.executable
     executable = interpreter.executable(python)

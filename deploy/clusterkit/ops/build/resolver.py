@@ -259,11 +259,11 @@ class Resolver:
         with tempfile.TemporaryDirectory() as temporary:
             text = self._run(request, Path(temporary, "pylock.toml"))
         packages = {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
-        cached = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
+        cached = {name_of(wheel): version_of(wheel) for wheel in self.kit.glob("*.whl")}
         for name, version, rest in self._locked:
             package, locked = packages.get(name, {}), set(re.findall(r"sha256:(\w+)", rest))
             offered = set(re.findall(r"'sha256': '(\w+)'", repr(package)))
-            is_fetched = package.get("version") == version != cached.get(name)
+            is_fetched = Version(package.get("version", "0")) == Version(version) != cached.get(name)
             if is_fetched and locked and offered and locked.isdisjoint(offered):
                 raise ReleaseError(
                     f"the index's files of {name} {version} do not have the hashes in {self._app.lock}",

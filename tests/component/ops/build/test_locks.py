@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from clusterkit.ops.build import app_wheel, dependencies, release, wheelhouse, wheels
+from clusterkit.ops.build import app_wheel, dependencies, interpreter, release, wheelhouse, wheels
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.app import app_source
 from tests.component.ops.build.test_release import OWN, cluster
@@ -161,8 +161,14 @@ def test_installs_the_locked_versions_and_refuses_a_stale_lock(shop: Shop, shape
     before = set(shop.folder.iterdir())
     assert dependencies.groups(shop.folder)["dev"] == ["brushes"]
     assert shop.installed() == MAIN
-    extras, groups = ("", ["Dev", "art"]) if tool == "pipenv" else ("[art]", ["Dev"])
-    assert shop.installed(extras, groups=groups) == {*MAIN, "paint==1", "brushes==1"}
+    if tool == "pdm":  # it locks no extras by default
+        with pytest.raises(ReleaseError, match="lacks the groups art"):
+            shop.installed("[art]")
+    extras, groups = {"pipenv": ("", ["Dev", "art"]), "pdm": ("", ["Dev"])}.get(tool, ("[art]", ["Dev"]))
+    assert shop.installed(extras, groups=groups) - MAIN == {
+        "brushes==1",
+        *(["paint==1"] if tool != "pdm" else ()),
+    }
     assert set(shop.folder.iterdir()) == before
 
     path.write_text(path.read_text().replace('"redis"', '"redis>4"').replace('redis = "*"', 'redis = ">4"'))
@@ -191,10 +197,14 @@ def test_a_project_without_a_lock_is_not_changed(shop: Shop, shape: str) -> None
 @pytest.mark.parametrize("shape", ["uv package", *map(long, ("uv", "poetry", "poetry package", "pipenv"))])
 def test_installs_a_path_and_the_locked_commit(shop: Shop, shape: str) -> None:
     def write(name: str, version: str) -> None:
-        (shop.top / name / "src" / name).mkdir(parents=True, exist_ok=True)
-        (shop.top / name / "src" / name / "__init__.py").touch()
-        text = PROJECT.format(name=name, needs=[]).replace('"1"', f'"{version}"')
-        (shop.top / name / "pyproject.toml").write_text(text)
+        built = wheel(shop.top / name, name, version).name
+        backend = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
+        (shop.top / name / "pyproject.toml").write_text(
+            f"{backend}[project]\nname='{name}'\nversion='{version}'"
+        )
+        (shop.top / name / "backend.py").write_text(
+            f"import shutil\ndef build_wheel(to, *_, **__): shutil.copy({built!r}, to); return {built!r}"
+        )
         git = ["git", "-C", str(shop.top / name), "-c", "user.name=a", "-c", "user.email=a@example.org"]
         for arguments in (["init", "-b", "main"], ["add", "."], ["commit", "-m", version]):
             subprocess.run([*git, *arguments], check=True)
@@ -208,12 +218,7 @@ def test_installs_a_path_and_the_locked_commit(shop: Shop, shape: str) -> None:
     )
     if tool == "uv":
         text = text.replace('"redis"', '"redis", "shared", "remote"') + f"[tool.uv.sources]\n{sources}"
-    shop.lock(
-        tool,
-        text.replace('redis = "*"\n', f'redis = "*"\n{sources}').replace(
-            "false}]", 'false}, {name = "pypi", url = "https://pypi.org/simple"}]'
-        ),
-    )
+    shop.lock(tool, text.replace('redis = "*"\n', f'redis = "*"\n{sources}'))
     write("remote", "2")
     assert shop.installed() == {*MAIN, "shared==1", "remote==1"}
 
@@ -274,6 +279,28 @@ def test_the_release_gets_a_python_that_the_lock_is_for(
     shop.write(tool, text)
     app = app_wheel.make(app_source("shop", shop.top), "shop", shop.top / "made")
     assert f"Requires-Python: {required}\n" in wheels.metadata(app.wheel).replace(", ", ",") + "\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shape", ["poetry", "uv", "pdm"])
+def test_exports_for_a_newer_python_than_this_one(shop: Shop, shape: str) -> None:
+    tool, text = SHAPES[shape]
+    python, text = interpreter.executable("3.14"), text.replace("3.11", "3.14")
+    if tool == "poetry":  # only locking needs the interpreter
+        shop.write(tool, text)
+    else:
+        command = (UV,) if tool == "uv" else (dependencies._python(tool), "-m", tool)
+        shop.lock(tool, text, ("env", f"UV_PYTHON={python}", f"PDM_PYTHON={python}", *command))
+    app = app_wheel.make(app_source("shop", shop.top), "shop", shop.top / "made")
+    before = set(shop.folder.iterdir())
+    assert "varnish==1" in dependencies.export(app, "3.14", ())
+    assert set(shop.folder.iterdir()) == before
+
+
+def test_refuses_poetrys_tables_as_a_dependency_file(shop: Shop) -> None:
+    shop.write(*SHAPES["poetry"])
+    with pytest.raises(ReleaseError, match="only Poetry reads"):
+        shop.installed(named=["pyproject.toml"])
 
 
 def test_a_poetry_project_that_is_no_package_is_built_and_imported(shop: Shop) -> None:
