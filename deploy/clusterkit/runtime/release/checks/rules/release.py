@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     fix="list these packages in the dependencies of pyproject.toml, or in `app_source` in the inventory",
 )
 def ignored_requirements(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """A package, or a folder whose `pyproject.toml` lists dependencies, is installed without that file.
+    """A package, or a folder with a lock file or dependencies in `pyproject.toml`, does not use that file.
 
     A task that imports a missing package fails when it runs. Accept the finding if the file lists only
     development tools.
