@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Iterator
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.support.harness import ROOT, eventually
+from tests.support.commands.execchecks import Exec
+from tests.support.harness import BIN, ROOT, WAIT_TIMEOUT, eventually
 from tests.support.lab import bastion, labapp
 from tests.support.lab.bastion import Operator
 from tests.support.lab.labcluster import LAB, new_lab
@@ -80,10 +83,52 @@ def test_first_up_does_not_admit_the_bastion(operator: Operator) -> None:
     operator.lab.on(bastion.HOST, connect, code=124)
 
 
-def test_release(operator: Operator) -> None:
-    labapp.new_version(operator.lab, "two", "@app.task(name='added')\ndef added(): return 42")
-    operator.run("cluster", "release")
+def exec_of(operator: Operator) -> Exec:
+    words = [*operator.enter, str(BIN / "clusterkit"), "exec", "--cluster", str(operator.lab.directory), "--"]
+    return Exec(words, operator.environment)
+
+
+@pytest.mark.parametrize("check", [Exec.check_streams, Exec.check_signals, Exec.check_terminal])
+def test_exec_is_like_a_local_command(operator: Operator, check: Callable[[Exec], None]) -> None:
+    check(exec_of(operator))
+
+
+def test_exec_hangs_up_after_a_lost_connection(operator: Operator) -> None:
+    script = "trap 'touch /tmp/hung-up; exit' HUP; echo $LAB_SECRET; sleep 600 & wait"
+    with exec_of(operator).started("sh", "-c", script, stderr=subprocess.PIPE) as running:
+        assert running.stdout
+        assert running.stdout.readline() == "hunter2-of-the-lab\n"
+        operator.lab.on("h1", "grep -ls 'hunter[2]' /proc/[0-9]*/cmdline | grep .", code=1)
+        (ssh,) = (
+            child for child in psutil.Process(running.pid).children() if "hung-up" in child.cmdline()[-1]
+        )
+        ssh.children()[0].kill()  # the connection to the bastion
+        assert "may still run" in running.communicate(timeout=WAIT_TIMEOUT)[1]
+        assert running.returncode == 255
+    eventually(
+        lambda: not operator.lab.on("h1", "test -e /tmp/hung-up || echo no"), what="the command's SIGHUP"
+    )
+    operator.lab.on("h1", "journalctl --merge | grep 'hunter[2]'", code=1)
+
+
+def test_exec_outlasts_two_releases_that_prune_older_ones(operator: Operator) -> None:
+    lab, releases = operator.lab, f"{operator.lab.model.home}/releases"
+    late = "print(flush=True); input(); import ledger.app, tasks.hello; print(ledger.app.__file__)"
+    with exec_of(operator).started("env", "python", "-c", late) as running:
+        assert running.stdout
+        assert running.stdout.readline() == "\n"
+        first = lab.on("h1", f"readlink {releases}/current").strip()
+        # The release is now the oldest of many, and the next oldest shows that pruning has reached it.
+        lab.on("h1", f"cd {releases}; mkdir $(seq 20); touch -d '2 days ago' {first}; touch -d yesterday 1")
+        for version in ("two", "three"):
+            labapp.new_version(lab, version, "@app.task(name='added')\ndef added(): return 42")
+            operator.run("cluster", "release")
+        lab.on("h1", f"cd {releases}; test ! -e 1 && test $(readlink current) != {first}")
+        assert running.communicate("\n", WAIT_TIMEOUT)[0].startswith(f"{releases}/{first}/")
+        assert running.returncode == 0
     assert operator.run("submit", "added").stdout.strip() == "42"
+    entry = json.loads(operator.run("cluster", "audit", "--json").stdout)[-3]  # it began before the releases
+    assert (entry["command"].split()[0], entry["outcome"], entry["hosts"]) == ("exec", "ok", ["h1"])
 
 
 def test_failed_retry(operator: Operator) -> None:

@@ -26,6 +26,7 @@ from celery.result import AsyncResult
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import ClusterkitError
 from tests.support.clusters.load import Execution, Load, has_started
+from tests.support.commands import execchecks
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.lab import labapp, labimage, powercut
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster, up_result
@@ -144,6 +145,17 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     assert monitoring
     assert cluster.service_pids("flower", "metrics") == monitoring, "only the app's code changed"
     cluster.healthy()
+
+
+def test_exec_runs_as_the_node_in_the_new_release(cluster: LabCluster) -> None:
+    command = execchecks.Exec.on(cluster, "--host", "h2")
+    done = command.run("sh", "-c", 'id -un; echo "$LAB_PLAIN $LAB_SECRET"; cat "$LAB_KEY"; echo $VIRTUAL_ENV')
+    plain = labapp.SETTINGS["environment"]["LAB_PLAIN"]
+    release = cluster.on("h2", f"readlink -f {cluster.model.home}/releases/current/venv")
+    assert done.stdout == f"clusterkit-worker\n{plain} hunter2-of-the-lab\nkey-of-the-lab\n{release}", (
+        done.stderr
+    )
+    command.check_signals()
 
 
 def test_up_changes_nothing_after_a_release(cluster: LabCluster) -> None:

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from clusterkit.ops.state import audit, lock
 from tests.support.clusters import storeproject
+from tests.support.commands import execchecks
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster
 from tests.support.servers.postgres import Postgres
 
@@ -55,3 +57,41 @@ def test_run_connects_a_program_that_uses_the_library(cluster: LocalCluster) -> 
     code = f"import store; from clusterkit.runtime import configure; configure(store.celery_app); {SEND}"
     done = run(cluster, "--producer", "client", "--", "python", "-m", "django", *SHELL[2:], code)
     assert done.stdout == "True\n", done.stderr
+
+
+def test_run_refuses_a_producer_that_is_not_deployed(cluster: LocalCluster) -> None:
+    with execchecks.edited(cluster.variables, "name: web", "name: shop"):
+        done = run(cluster, "--producer", "shop", "echo", "started")
+    assert (done.returncode, done.stdout) == (13, "")
+    assert "with the producer shop: clusterkit up" in done.stderr
+
+
+def test_exec_uses_the_deployed_secrets_while_another_command_holds_the_lock(cluster: LocalCluster) -> None:
+    code = f"import os; print(os.environ['SECRET_KEY'], os.getenv('SHELL_ONLY')); {SEND}"
+    with (
+        execchecks.edited(cluster.directory / "secrets.yml", "of a test", "new"),
+        lock.cluster_lock(cluster.model),
+    ):
+        done = execchecks.Exec.on(cluster, SHELL_ONLY="1").run(*SHELL, code)
+    assert done.stdout == "of a test None\nTrue\n", done.stderr
+    entry = audit.last(cluster.model, "exec")
+    assert entry
+    assert (entry.hosts, "manage.py shell" in entry.command) == (["localhost"], True)
+
+
+def test_exec_passes_on_arguments_streams_and_the_exit_code(cluster: LocalCluster) -> None:
+    execchecks.Exec.on(cluster).check_streams()
+    assert [(entry.outcome, entry.code) for entry in audit.entries(cluster.model, 1)] == [("failed", 3)]
+
+
+def test_exec_passes_on_signals(cluster: LocalCluster) -> None:
+    execchecks.Exec.on(cluster).check_signals()
+
+
+def test_exec_passes_on_the_terminal(cluster: LocalCluster) -> None:
+    execchecks.Exec.on(cluster).check_terminal()
+
+
+def test_exec_names_the_nodes_and_a_missing_program(cluster: LocalCluster) -> None:
+    assert "from: main@localhost" in execchecks.Exec.on(cluster, "--node", "mian").run("true").stderr
+    assert execchecks.Exec.on(cluster).run("no-such-program").returncode == 127

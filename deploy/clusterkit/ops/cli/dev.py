@@ -1,4 +1,4 @@
-"""The commands that run the app's code: ``clusterkit dev`` and ``run``."""
+"""The commands that run the app's code: ``clusterkit dev``, ``run`` and ``exec``."""
 
 from __future__ import annotations
 
@@ -53,3 +53,24 @@ def run(
     from clusterkit.ops.dev.producer import run
 
     run(load_deployed(cluster, connects=False), producer, command, lambda line: typer.echo(line, err=True))
+
+
+def execute(
+    command: Command,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    node: Annotated[str, typer.Option(help="Worker node whose variables to use. Default: the first.")] = "",
+    host: Annotated[str, typer.Option(help="Worker host. Default: the first that runs the node.")] = "",
+) -> None:
+    """Run a command in the deployed release on a worker host.
+
+    The command gets a worker node's user, folder, variables and secrets, and your terminal. Exits with the
+    command's exit code. The audit log records the command; releases can be deployed while it runs.
+
+    \b
+    Examples:
+      clusterkit exec --cluster lab -- python manage.py shell
+      clusterkit exec --cluster lab --host h2 --node io -- python - <backfill.py
+    """
+    from clusterkit.ops.operations.execute import execute
+
+    execute(load_deployed(cluster, connects=False), command, node, host)

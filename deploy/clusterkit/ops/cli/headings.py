@@ -37,7 +37,7 @@ class Root(_Headed):
 
     headings: ClassVar[dict[str, str]] = {
         "Get started": "init, check, up, status, logs, run, dev, submit, flower, cluster release",
-        "Operate": "cluster, task, failed, queue, schedule, alerts, worker, host, broker",
+        "Operate": "cluster, exec, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
     }

@@ -530,6 +530,7 @@ def bundle(
 
 app.command()(dev.dev)
 app.command(context_settings={"allow_interspersed_args": False})(dev.run)
+app.command("exec", context_settings={"allow_interspersed_args": False})(dev.execute)
 
 
 @app.command()

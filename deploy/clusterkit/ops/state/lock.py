@@ -222,15 +222,15 @@ def descriptors() -> Iterator[tuple[int, ...]]:
 
 
 @contextlib.contextmanager
-def audited(cluster: Cluster) -> Iterator[None]:
+def audited(cluster: Cluster) -> Iterator[AuditEntry]:
     """Append the command to the audit log after the block, without taking the cluster lock.
 
     Use this for commands such as pausing a queue or replaying dead letters. They must not wait for a release
     or a drain, which can hold the lock for hours. If the command is killed, no audit entry is written.
     """
     try:
-        with _audited(cluster, _this_command()):
-            yield
+        with _audited(cluster, entry := _this_command()):
+            yield entry
     finally:
         shared.push_audit(cluster)
 

@@ -20,7 +20,7 @@ import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.core.config import app_setup, url_variables
 from clusterkit.runtime.release.environment import text_of, with_files
@@ -86,23 +86,30 @@ def run(order: HookOrder) -> list[CommandResult]:
         cluster_file.touch(0o600)
         cluster_file.write_text(order.cluster_file, encoding="utf-8")
         # Unbuffered, or a Python program that is killed on timeout would lose its output.
-        variables = {"PYTHONUNBUFFERED": "1", **with_files(order.variables)}
-        variables |= url_variables.resolved(variables, json.loads(order.cluster_file))
-        variables["CLUSTERKIT_CONFIG"] = str(cluster_file)
-        variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
-        if directory := app_setup.working_directory(for_hook=True):
-            variables[app_setup.STATE_VARIABLE] = str(Path.cwd())
-        Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE.format(prefix=sys.prefix), "utf-8")
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, variables.get("PYTHONPATH")]))
-        variables |= app_setup.activate(os.environ | variables)
-        # Always UTF-8; os.environ would use the locale's encoding.
-        environment = os.environb | {name.encode(): value.encode() for name, value in variables.items()}
+        variables = {"PYTHONUNBUFFERED": "1", **order.variables, "CLUSTERKIT_CONFIG": str(cluster_file)}
+        environment, directory = prepare(variables, json.loads(order.cluster_file), folder)
         for command in order.commands:
             code, output = run_command(command, environment, order.time_limit, directory)
             results.append(CommandResult(command, code, redacted(output, secrets)[-_MAX_OUTPUT:]))
             if code:
                 break
     return results
+
+
+def prepare(
+    variables: dict[str, str], cluster_file: dict[str, Any], folder: str
+) -> tuple[dict[bytes, bytes], Path | None]:
+    """Return a command's environment and directory. ``folder`` is temporary, and must outlast it."""
+    variables = with_files(variables)
+    variables |= url_variables.resolved(variables, cluster_file)
+    variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
+    if directory := app_setup.working_directory(for_hook=True):
+        variables[app_setup.STATE_VARIABLE] = str(Path.cwd())
+    Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE.format(prefix=sys.prefix), "utf-8")
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, variables.get("PYTHONPATH")]))
+    variables |= app_setup.activate(os.environ | variables)
+    # Always UTF-8; os.environ would use the locale's encoding.
+    return os.environb | {name.encode(): value.encode() for name, value in variables.items()}, directory
 
 
 def _app_folder() -> Path:

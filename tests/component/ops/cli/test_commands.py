@@ -18,6 +18,7 @@ from clusterkit.ops.cli import console, options, producer
 from clusterkit.ops.cli.cluster import backup, release
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.dev.producer import run
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.recovery import backup as backups
@@ -88,6 +89,7 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "producer export client out",
         "producer rotate client",
         "run -- true",
+        "exec -- true",
     ],
 )
 def test_commands_reject_undeployed_cluster_without_creating_secrets(
@@ -99,6 +101,13 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
     assert error.next_step.startswith("if it was deployed from another checkout")
     assert error.next_step.endswith("for a new cluster: clusterkit cluster up --cluster test")
     assert not (inventory.root / ".cluster").exists()
+
+
+def test_run_refuses_a_cluster_on_hosts(inventory: Inventory) -> None:
+    cluster = inventory.load().model_copy(update={"service_backend": "systemd"})
+    with pytest.raises(BadInputError, match="needs a local cluster") as refusal:
+        run(cluster, "", ["false"], print)
+    assert "clusterkit exec --cluster test -- COMMAND" in refusal.value.next_step
 
 
 @pytest.mark.parametrize("command", ["retry", "drop"])

@@ -30,7 +30,7 @@ _USER: Final = "clusterkit-worker"
 _SLOT: Final = "{slot}"
 _ASYNCIO_POOL: Final = "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"
 #: A hook gets none of the operator's environment.
-_HOOK_VARIABLES: Final = (f"PATH={SYSTEM_PATH}", "LANG=C.UTF-8")
+HOOK_VARIABLES: Final = (f"PATH={SYSTEM_PATH}", "LANG=C.UTF-8")
 
 
 def entries(app: App, cores: Mapping[str, int]) -> dict[str, dict[str, Any]]:
@@ -187,7 +187,7 @@ def hook(cluster: Cluster, release: str, request: str) -> dict[str, Any]:
         *({**_writable(cluster, path), "owner": owner} for path in cluster.writable),
     ]
     command = ["runuser", "-u", owner, "--"] if owner else []
-    command += ["env", "-i", *_HOOK_VARIABLES, f"CLUSTERKIT_HOME={home}"]
+    command += ["env", "-i", *HOOK_VARIABLES, f"CLUSTERKIT_HOME={home}"]
     if cluster.systemd:
         command.append(f"HOME={home}/worker/state")
     command += [f"{home}/releases/{release}/venv/bin/python", "-I", "-m", "clusterkit.runtime._deploy.hook"]
