@@ -103,10 +103,8 @@ def make(  # noqa: PLR0913
         requirements += (folder / "pyproject.toml",)  # for its sources and indexes
     if is_package:
         wheel = build(folder, target / "wheel", python(folder))
-        _check_module(re.split("[.:]", name)[0], folder, wheel)
+        add_scripts(wheel, folder, name)
         remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
-        if (folder / MANAGE).is_file():  # for hooks; it is never part of a package
-            _add(wheel, MANAGE, (folder / MANAGE).read_bytes())
     else:
         _check_extras(source.extras, files)
         required = dependencies.required_python(lock)
@@ -114,7 +112,7 @@ def make(  # noqa: PLR0913
         remarks = _remarks(plain_folder.left_out(folder), _IGNORED)
     default = folder / "requirements.txt"
     if not named and default not in files and (lines := _lines(default)):
-        _add(wheel, IGNORED_REQUIREMENTS, "\n".join(lines).encode())
+        _add(wheel, f"{PROJECT_FOLDER}/{IGNORED_REQUIREMENTS}", "\n".join(lines).encode())
     _check_passwords(wheel)
     groups = dependencies.spelled(groups, folder, lock)
     return App(wheel, source.extras, folder, requirements, lock, remarks, source.requirements, groups)
@@ -137,7 +135,7 @@ def _lines(file: Path) -> list[str]:
 
 
 def _add(wheel: Path, name: str, content: bytes) -> None:
-    member = zipfile.ZipInfo(f"{PROJECT_FOLDER}/{name}")
+    member = zipfile.ZipInfo(name)
     member.external_attr = (stat.S_IFREG | (0o755 if content.startswith(b"#!") else 0o644)) << 16
     with zipfile.ZipFile(wheel, "a") as archive:
         archive.writestr(member, content)
@@ -163,15 +161,15 @@ def _check_extras(extras: str, files: Sequence[Path]) -> None:
         )
 
 
-def _check_module(module: str, folder: Path, wheel: Path) -> None:
+def add_scripts(wheel: Path, folder: Path, name: str) -> None:
+    """Add the files beside a package that its ``wheel`` lacks: `manage.py`, and the module of app ``name``."""
+    module = re.split("[.:]", name)[0]
     with zipfile.ZipFile(wheel) as archive:
-        packed = {PurePosixPath(name).parts[0] for name in archive.namelist()}
-    if (folder / f"{module}.py").exists() and not packed & {module, f"{module}.py"}:
-        raise ReleaseError(
-            f"celery_app: {module}.py is outside the package in {folder}, so it would not be deployed",
-            next_step=f"move {module}.py into the package, and add the package's name in the inventory,"
-            f" as in celery_app: mycompany.{module}",
-        )
+        packed = {PurePosixPath(member).parts[0].partition(".")[0] for member in archive.namelist()}
+    if (script := folder / f"{module}.py").is_file() and module not in packed:  # Flask's make_celery.py
+        _add(wheel, script.name, script.read_bytes())
+    if (folder / MANAGE).is_file():  # for hooks
+        _add(wheel, f"{PROJECT_FOLDER}/{MANAGE}", (folder / MANAGE).read_bytes())
 
 
 def _check_passwords(wheel: Path) -> None:

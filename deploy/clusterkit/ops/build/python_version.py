@@ -108,10 +108,11 @@ def build_app(
     wanted = limits(app.folder, metadata.get("Requires-Python", ""))
     # Only the first build reveals extension modules, and the limits in a setup.py.
     target = wanted.on(min(hosts))
-    if app.folder and not target.takes(app.wheel):
+    if (folder := app.folder) and not target.takes(app.wheel):
         report(f"compiling the app for Python {target.python}")
         python = interpreter.executable(target.python)
-        app = replace(app, wheel=app_wheel.build(app.folder, work / "compiled", python))
+        app = replace(app, wheel=app_wheel.build(folder, work / "compiled", python))
+        app_wheel.add_scripts(app.wheel, folder, cluster.celery_app)
     return app_wheel.noting_packed(app, [cluster.root / file for file in cluster.env_file]), wanted
 
 

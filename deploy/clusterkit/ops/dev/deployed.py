@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from supervisor.datatypes import dict_of_key_value_pairs
 from supervisor.xmlrpc import Faults, SupervisorTransport
 
+from clusterkit.ops.build import plain_folder
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.dev.launcher import SLOT
 from clusterkit.ops.state.dev_session import APP_SERVICES
@@ -69,7 +70,10 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
     variables |= app_environment.with_files(
         app_environment.unpacked(variables.pop(app_environment.VARIABLE, ""))
     )
-    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), variables.get("PYTHONPATH")]))
+    # The app's module may be beside src/, whose packages would then come from the release.
+    has_sources = (root / "src").is_dir() and plain_folder.is_package(root)
+    sources = [str(root), str(root / "src") if has_sources else ""]
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [*sources, variables.get("PYTHONPATH")]))
     variables["CLUSTERKIT_RELEASE"] = "dev"
     # The first is the command without the check of the service's files (clusterkit_programs.py).
     words = shlex.split(options.get("clusterkit_command", options["command"]))

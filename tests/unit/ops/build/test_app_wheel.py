@@ -128,12 +128,14 @@ def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
     assert found.subjects == ("own is not installed", f"redis is {redis.__version__}, not ==1.0")
 
 
-def test_rejects_an_app_module_outside_its_package(tmp_path: Path) -> None:
+def test_packs_an_app_module_that_is_beside_its_package(tmp_path: Path) -> None:
     """Flask's Celery example has this layout."""
-    write(tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "make_celery.py": ""})
-    with pytest.raises(ReleaseError, match=r"make_celery\.py is outside the package") as refused:
-        make(tmp_path, ".", "make_celery:app")
-    assert "celery_app: mycompany.make_celery" in refused.value.next_step
+    write(
+        tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "make_celery.py": "import shop"}
+    )
+    with zipfile.ZipFile(make(tmp_path, ".", "make_celery:app").wheel) as wheel:
+        assert wheel.read("make_celery.py") == b"import shop"
+        assert "shop/__init__.py" in wheel.namelist()
 
 
 def test_project_can_read_its_version_from_git(repo: Path, tmp_path: Path) -> None:
