@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.config import missing_module
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime.core.config import capabilities
@@ -32,30 +32,15 @@ def import_failure(title: str, output: str, cluster: Cluster) -> ReleaseError:
     """Return the error for a failed import check that printed ``output``, with the check's own next step."""
     steps = _NEXT_STEP.findall(output)
     details = import_error.cause_first(_NEXT_STEP.sub("", output))
-    if path := _left_out(details.strip().partition("\n")[0], cluster):
-        cure = (
-            f"add {path} to the app's wheel, or deploy the whole folder with `package = false` under"
-            " [tool.uv] in pyproject.toml"
+    next_step = steps[-1] if steps else _CORRECT_APP
+    if missing := re.search(r"No module named '(\w[\w.]*)'", details.strip().partition("\n")[0]):
+        if explained := missing_module.explain(missing[1], cluster):
+            return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
+        next_step = (
+            f"add the package that has {missing[1]} to the app's dependencies, or correct celery_app or"
+            " app_source (docs/reference/app-build.md)"
         )
-        return ReleaseError(
-            f"{title}\n{path} is in the project, but not in the release: {cure}\n{details}",
-            next_step=f"{cure}. Git must not ignore it (docs/howto/bring-your-own-app.md)",
-        )
-    return ReleaseError(f"{title}\n{details}", next_step=steps[-1] if steps else _CORRECT_APP)
-
-
-def _left_out(cause: str, cluster: Cluster) -> str:
-    """Return the project's file or folder with the module that the error ``cause`` misses, or ""."""
-    missing = re.search(r"No module named '(\w[\w.]*)'", cause)
-    if missing and cluster.app.kind == "path":
-        folder = Path(cluster.app.location)
-        module = missing[1].replace(".", "/")
-        for name in (module, f"src/{module}"):
-            if (folder / f"{name}.py").exists():
-                return f"{name}.py"
-            if any(folder.glob(f"{name}/*.py")):
-                return f"{name}/"
-    return ""
+    return ReleaseError(f"{title}\n{details}", next_step=next_step)
 
 
 def derived(cluster: Cluster, manifest: Manifest, notify: Callable[[str], None]) -> Cluster:

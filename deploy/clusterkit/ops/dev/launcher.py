@@ -18,7 +18,6 @@ import json
 import os
 import signal
 import sys
-import traceback
 from typing import Final
 
 #: Placeholder for the worker name's suffix, such as `.b`, in arguments and in $CLUSTERKIT_SERVICE.
@@ -42,7 +41,11 @@ def check(name: str, source: str) -> None:
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
+    from clusterkit.runtime.release.import_error import shortened  # noqa: PLC0415
     from clusterkit.runtime.release.manifest import manifest, own_output  # noqa: PLC0415
+
+    def is_own(file: str) -> bool:  # the folder may also contain clusterkit and virtual environments
+        return file.startswith(source + os.sep) and file != __file__ and "/site-packages/" not in file
 
     os.environ["CLUSTERKIT_APP"] = name
     with own_output() as output:
@@ -51,21 +54,7 @@ def check(name: str, source: str) -> None:
         except ClusterkitError as error:
             sys.exit(report(error))
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything
-            sys.exit(_app_traceback(error, source))
-
-
-def _app_traceback(error: Exception, source: str) -> str:
-    """Format ``error`` and its causes with only the frames of the app in the folder ``source``."""
-
-    def is_own(file: str) -> bool:  # the folder may also contain clusterkit and virtual environments
-        return file.startswith(source + os.sep) and file != __file__ and "/site-packages/" not in file
-
-    whole = traceback.TracebackException.from_exception(error)
-    link: traceback.TracebackException | None = whole
-    while link:
-        link.stack[:] = [frame for frame in link.stack if is_own(frame.filename)]
-        link = link.__cause__ or link.__context__
-    return "".join(whole.format()).rstrip()
+            sys.exit(shortened(error, is_own).rstrip())
 
 
 def main() -> None:

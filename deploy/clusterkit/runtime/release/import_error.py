@@ -9,12 +9,31 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.runtime.release.checks import removed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 #: Marks the summary's lines among the app's own output.
 _MARK: Final = "clusterkit-import-error: "
 _LIBRARY: Final = re.compile(r"^<|/(celery|clusterkit/runtime|kombu|redis)/")
+#: The code that only passes an import on.
+_MACHINERY: Final = re.compile(rf"{_LIBRARY.pattern}|/(django|importlib)/")
 _LINE: Final = re.compile(rf"\n[ \t]*{_MARK}(.*)")
+
+
+def shortened(
+    error: BaseException, is_shown: Callable[[str], bool] = lambda file: not _MACHINERY.search(file)
+) -> str:
+    """Format ``error`` and its causes with only the frames whose file ``is_shown``.
+
+    An exception that was merely being handled is omitted if it has no such frame.
+    """
+    whole = traceback.TracebackException.from_exception(error)
+    link: traceback.TracebackException | None = whole
+    while link:
+        link.stack[:] = [frame for frame in link.stack if is_shown(frame.filename)]
+        while link.__context__ and not any(is_shown(frame.filename) for frame in link.__context__.stack):
+            link.__context__ = link.__context__.__cause__ or link.__context__.__context__
+        link = link.__cause__ or link.__context__
+    return re.sub(r'(?m)(?<=File ").*/site-packages/|^ +[\^~]+\n', "", "".join(whole.format()))
 
 
 def summary(error: BaseException) -> str:
@@ -49,7 +68,7 @@ def _advice(error: BaseException) -> Iterator[str]:
         if re.search(f"'{module}' from '{removed.PACKAGE}'|'{removed.PACKAGE}.{module}'", str(error)):
             yield f"{removed.PACKAGE}.{module} has been removed: {next_step}."
     if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
-        yield 'A Django system check ran it. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
+        yield 'A Django system check ran it. To skip those, set `CELERY_SKIP_CHECKS: "1"` in `environment`.'
 
 
 def place_of(error: BaseException) -> str:

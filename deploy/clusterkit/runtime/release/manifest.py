@@ -15,7 +15,6 @@ import itertools
 import json
 import os
 import sys
-import traceback
 import weakref
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TextIO
@@ -317,7 +316,7 @@ def load_or_exit(name: str, *, with_schedule: bool = True) -> Manifest:
     except ClusterkitError as error:
         sys.exit(report(error))
     except Exception as error:  # noqa: BLE001 - the app's code may raise anything
-        sys.exit("".join(traceback.format_exception(error)) + import_error.summary(error))
+        sys.exit(import_error.shortened(error) + import_error.summary(error))
     return described
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -350,16 +351,17 @@ def test_an_import_error_shows_its_last_cause_first(
     failure = playbook.Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
     error = str(playbook._error(inventory.load(), playbook.Outcome(failures=[failure]), None, "send", []))
     assert error.splitlines()[1 : len(expected) + 2] == [*expected, "h1: Import the app: failed"]
-    assert "Traceback (most recent call last)" in error
+    assert set(re.findall(r'File "(.*)"', error)) == {"broken.py"}, "only the app's frames are shown"
 
 
 @pytest.mark.parametrize(
     ("code", "expected"),
     [
         ("app = 1", "name the module and the Celery instance"),
-        ("import no_driver", "fix the app, celery_app or app_source"),
+        ("1 / 0", "fix the app, celery_app or app_source"),
+        ("import no_driver", "add the package that has no_driver"),
     ],
-    ids=["refused", "crashed"],
+    ids=["refused", "crashed", "missing"],
 )
 def test_a_failed_import_check_has_one_next_step(
     inventory: Inventory, tmp_path: Path, code: str, expected: str

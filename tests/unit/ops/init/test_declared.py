@@ -254,7 +254,9 @@ def test_lists_what_the_app_wrote_into_its_release(tmp_path: Path) -> None:
     assert check.written_into(tmp_path) == ["shop/new.log", "shop/uploads/"]
 
 
-@pytest.mark.parametrize(("module", "advice"), [("settings", "add settings/ to"), ("redis", "fix the app")])
+@pytest.mark.parametrize(
+    ("module", "advice"), [("settings", "add settings/ to"), ("redis", "add the package")]
+)
 def test_names_a_missing_module_that_the_project_has(tmp_path: Path, module: str, advice: str) -> None:
     write(tmp_path, **{"shop.py": APP, "settings/main.py": "", "redis/redis.conf": ""})
     scaffold.init(tmp_path)
