@@ -162,7 +162,7 @@ def _check_extras(extras: str, files: Sequence[Path]) -> None:
 
 
 def add_scripts(wheel: Path, folder: Path, name: str) -> None:
-    """Add the files beside a package that its ``wheel`` lacks: `manage.py`, and the module of app ``name``."""
+    """Add `manage.py` and the module of the app ``name`` to ``wheel``, if they are beside its package."""
     module = re.split("[.:]", name)[0]
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(member).parts[0].partition(".")[0] for member in archive.namelist()}

@@ -90,7 +90,7 @@ def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
         name, needed = needing[0], newer[1]
         version = ".".join(needed.lstrip(">~=").split(".")[:2])
         title = f"{'the app' if name == name_of(app.wheel) else name} needs Python {needed}"
-        return {name}, title, f'set python: "{version}" in the inventory'
+        return {name}, title, f'set `python: "{version}"` in the inventory'
     if other := _OTHER_PYTHON.search(text):
         title = f"{other[1]} is not available for Python {target.python}"
         return {other[1]}, title, f"set python in the inventory to a version that {other[1]} supports"

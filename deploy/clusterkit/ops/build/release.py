@@ -335,7 +335,7 @@ def _check_source(cluster: Cluster) -> None:
     if project_root.is_kit(path):
         raise ReleaseError(
             f"app_source: {path} is clusterkit itself, not an app",
-            next_step="set app_source to your app's folder. For the example app, set app_source: tasks",
+            next_step="set app_source to your app's folder. For the example app, set `app_source: tasks`",
         )
     if source.kind == "wheel":
         try:

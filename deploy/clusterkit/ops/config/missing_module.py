@@ -39,10 +39,9 @@ def explain(module: str, cluster: Cluster) -> tuple[str, str] | None:
     for requirement, place, line in _unused_requirements(folder, cluster):
         package = re.split(r"[^\w.-]", requirement)[0]
         if re.fullmatch(names, re.sub(r"[-_.]", "", package), re.IGNORECASE):
-            return (
-                f"{package} is in {place}, which the release does not install",
+            return f"{package} is in {place}, which the release does not install", (
                 f"set `{line}` in the inventory. If only development settings import {module}, select other"
-                " settings in `environment` instead",
+                " settings in `environment` instead"
             )
     return None
 

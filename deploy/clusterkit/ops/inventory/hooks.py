@@ -26,7 +26,7 @@ class Hooks(Model):
     """Shell commands to run with a release. Each list runs in order and stops at the first failure."""
 
     before_release: Commands = ()
-    """Commands to run before any service switches to the release, such as `python -m django migrate
+    """Commands to run before any service switches to the release, such as `python manage.py migrate
     --noinput`. A failure aborts the release. They can run more than once, so make them idempotent."""
 
     after_release: Commands = ()

@@ -24,14 +24,16 @@ def shortened(
 ) -> str:
     """Format ``error`` and its causes with only the frames whose file ``is_shown``.
 
-    An exception that was merely being handled is omitted if it has no such frame.
+    An exception that was merely being handled is omitted if it adds no such frame.
     """
     whole = traceback.TracebackException.from_exception(error)
     link: traceback.TracebackException | None = whole
     while link:
         link.stack[:] = [frame for frame in link.stack if is_shown(frame.filename)]
-        while link.__context__ and not any(is_shown(frame.filename) for frame in link.__context__.stack):
-            link.__context__ = link.__context__.__cause__ or link.__context__.__context__
+        while (handled := link.__context__) and all(
+            frame in link.stack or not is_shown(frame.filename) for frame in handled.stack
+        ):
+            link.__context__ = handled.__cause__ or handled.__context__
         link = link.__cause__ or link.__context__
     return re.sub(r'(?m)(?<=File ").*/site-packages/|^ +[\^~]+\n', "", "".join(whole.format()))
 

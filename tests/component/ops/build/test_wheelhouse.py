@@ -281,7 +281,7 @@ def test_reports_a_conflict_with_its_line_and_the_hosts_python(
         pack(tmp_path, kit, app)
     assert cause in str(refused.value)
     assert f"pyproject.toml:{place}: " in refused.value.next_step
-    assert ("set python: " in refused.value.next_step) == ("Python" in cause)
+    assert ("set `python: " in refused.value.next_step) == ("Python" in cause)
 
 
 def test_finds_conflicts_in_included_files(tmp_path: Path, kit: Path) -> None:

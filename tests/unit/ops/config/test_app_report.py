@@ -57,7 +57,7 @@ def test_compares_a_tasks_limits_with_each_other_and_with_its_nodes(
 
 def test_names_the_limit_that_covers_the_longest_task(inventory: Inventory) -> None:
     advice = fix("time-limit-above-node", inventory.load(), limited(a=(None, 9_000.5), b=(None, 7_200)))
-    assert advice.endswith("{name: io, time_limit: 9001}")
+    assert advice.endswith("`{name: io, time_limit: 9001}`")
 
 
 def test_compares_the_memory_limit_with_the_largest_import(inventory: Inventory) -> None:
@@ -127,7 +127,7 @@ def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inven
     ]
     assert "{name: site, inspect: true}" in fix("producer-permission", inventory.load(), manifest)
     assert subjects("unknown-queue-in-call", inventory.load(), manifest) == ["a.py:4: queue mail"]
-    nodes = fix("unknown-queue-in-call", inventory.load(), manifest).split("`")[1]
+    nodes = f"worker_nodes: [{fix('unknown-queue-in-call', inventory.load(), manifest).split('`')[3]}]"
     inventory.write(f"celery_app: shop\nproducers: [{{name: site, revoke: true, inspect: true}}]\n{nodes}")
     assert not rules.findings(inventory.load(), manifest)
 
@@ -164,12 +164,9 @@ def test_code_that_has_only_moved_is_not_new(inventory: Inventory) -> None:
     assert Report.of(inventory.load(), moved, known=before.marks()).new == []
 
 
-def test_asks_for_a_migration_if_celery_needs_tables(inventory: Inventory) -> None:
-    manifest: Any = {"choices": {"result_backend": "django-db"}}
-    inventory.settings(result_backend="result_backend: app")
-    hooks = fix("no-migration-hook", inventory.load(), manifest).split("`")[1]
-    inventory.settings(result_backend="result_backend: app", hooks=hooks)
-    assert not subjects("no-migration-hook", inventory.load(), manifest)
+def test_advises_no_django_command_to_another_app(inventory: Inventory) -> None:
+    manifest: Any = {"start_failures": {"worker-io": "exited\nOperationalError: no such table: orders"}}
+    assert "python" not in fix("start-failure", inventory.load(), manifest)
 
 
 def test_every_rule_takes_an_old_manifest_and_an_external_nodes_view() -> None:

@@ -66,6 +66,13 @@ def nodes_of(cluster: Cluster, manifest: Manifest, task: str) -> list[Any]:
     return [node for node in cluster.worker_nodes if queue in node.queues]
 
 
+def migration_advice(manifest: Manifest) -> str:
+    """Return the fix for a database that lacks the app's tables."""
+    if command := manifest.get("migration"):
+        return f"migrate the database first, or set `hooks: {{before_release: [{command}]}}`"
+    return "migrate the database first, or add the command that does it to `before_release` in `hooks`"
+
+
 def kibibytes(size: str) -> int:
     """Convert a size such as `512M` to KiB."""
     return int(size[:-1]) << 10 * "KMG".index(size[-1])

@@ -73,8 +73,19 @@ def of(app: Celery, tasks: Iterable[str]) -> Manifest:
             name for name, url in os.environ.items() if url and url == own.broker_write_url
         ),
         "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
+        "migration": _migration(),
         "add_ons": [name for name in ADD_ONS if name in sys.modules],
     }
+
+
+def _migration() -> str:
+    if not (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
+        return ""
+    folder = app_setup.working_directory(for_hook=True)
+    if folder and (folder / app_setup.MANAGE).exists():
+        return "python manage.py migrate --noinput"
+    # The app may set the variable itself, but a hook does not import the app.
+    return f"python -m django migrate --noinput --settings {settings}"
 
 
 def _options(task: Any) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.core.asyncio import django_threads
-from clusterkit.runtime.core.config.app_setup import APP_FOLDER
+from clusterkit.runtime.core.config.app_setup import APP_FOLDER, working_directory
 from clusterkit.runtime.release.checks import removed
 
 if TYPE_CHECKING:
@@ -239,6 +239,8 @@ def _data_in_release() -> Iterator[str]:
     paths["MEDIA_ROOT"] = settings.MEDIA_ROOT
     for name, handler in (settings.LOGGING or {}).get("handlers", {}).items():
         paths[f"the LOGGING handler {name!r}"] = handler.get("filename")
+    # The import runs in the release, but a service may run in its own directory.
+    folder = working_directory() or Path("/")
     for what, path in paths.items():
-        if path and Path(str(path)).resolve().is_relative_to(top):
+        if path and (folder / str(path)).resolve().is_relative_to(top):
             yield f"{what}: {Path(str(path)).name}"

@@ -46,7 +46,8 @@ def own_queues(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
 @rule(
     "warning",
     "in a producer, `apply()` of these tasks raises NoPermissionError when it stores the result",
-    fix="call `delay()` in producers, turn off store_eager_result, or set `result_backend: app`",
+    fix="call `delay()` in producers, turn off store_eager_result, or, if the app has a result backend of its"
+    " own, set `result_backend: app`",
 )
 def eager_results(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """With `task_store_eager_result`, a task that runs in its caller stores its result.

@@ -89,7 +89,7 @@ def unsupported_option(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     "error",
     "clusterkit cannot run these async tasks with the app's Celery version",
     fix=f"use {describe_tested()}, or make each a plain function that calls asyncio.run(...). If their class"
-    ' does that in `__call__`, set clusterkit_run_returns = "coroutine" in the class',
+    ' does that in `__call__`, set `clusterkit_run_returns = "coroutine"` in the class',
 )
 def async_on_untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Celery's own worker, which runs in [degraded mode](../support.md#degraded-mode), awaits no task."""

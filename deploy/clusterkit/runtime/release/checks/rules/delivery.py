@@ -147,7 +147,7 @@ def no_rerun_after_crash(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "these tasks run again after their hard time limit, up to the queue's delivery limit",
-    fix="set acks_on_timeout=True on them, to make them fail once",
+    fix="set `acks_on_timeout=True` on them, to make them fail once",
 )
 def rerun_after_timeout(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """`acks_on_timeout=False` and `acks_on_failure_or_timeout=False` requeue a task at its hard time limit.

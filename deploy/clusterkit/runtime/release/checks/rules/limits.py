@@ -83,7 +83,14 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
             if hard > covered:
                 needed[node.name] = max(needed.get(node.name, 0), math.ceil(hard))
                 yield f"{task}: time_limit is {hard:g}, but {covered} on node {node.name}"
-    keys = " and ".join(f"{{name: {name}, time_limit: {limit}}}" for name, limit in needed.items())
+    entries = {name: f", time_limit: {limit}" for name, limit in needed.items()}
+    nodes = cluster.worker_nodes
+    if len(nodes) > 1 and all(node.name == cluster.profile_of(node) for node in nodes):
+        # These are the default nodes, and a new `worker_nodes` replaces all of them.
+        entries = {
+            node.name: f", queues: [{', '.join(node.queues)}]{entries.get(node.name, '')}" for node in nodes
+        }
+    keys = " and ".join(f"`{{name: {name}{entry}}}`" for name, entry in entries.items())
     yield Fix(f"in `worker_nodes`, set {keys}")
 
 
@@ -99,4 +106,4 @@ def memory_limit_too_low(cluster: Cluster, manifest: Manifest) -> Iterator[str |
     for node in cluster.worker_nodes:
         if (limit := node.max_memory_per_child) and limit != own and review.kibibytes(limit) <= needed:
             yield f"node {node.name}: the limit is {limit}, but the app takes {needed // 1024 + 1}M"
-    yield Fix(f"set the node's `max_memory_per_child` to {needed // 512 + 1}M or more")
+    yield Fix(f"set `max_memory_per_child: {needed // 512 + 1}M` or more for these nodes")

@@ -61,14 +61,14 @@ def unknown_queue_in_call(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     yield from (f"{place}: queue {queue}" for queue, place in missing.items())
     if cluster.derivation and len(cluster.worker_nodes) == 1:
         names = ", ".join(sorted({*cluster.queues, *missing}))
-        yield Fix(f"set `worker_nodes: [{{name: {cluster.worker_nodes[0].name}, queues: [{names}]}}]`")
+        yield Fix(f"in `worker_nodes`, set `{{name: {cluster.worker_nodes[0].name}, queues: [{names}]}}`")
 
 
 @rule(
     "error",
     "gevent and eventlet cannot run these async tasks",
     fix="set `pool: asyncio` for the node, or route the tasks to another queue. If their class runs them"
-    ' itself in `__call__`, set clusterkit_run_returns = "coroutine" in the class: docs/howto/async.md',
+    ' itself in `__call__`, set `clusterkit_run_returns = "coroutine"` in the class: docs/howto/async.md',
 )
 def async_on_greenlets(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """An [`async def` task](../howto/async.md) needs an event loop, which greenlets cannot share."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
 if TYPE_CHECKING:
@@ -17,15 +18,14 @@ _OTHERWISE: Final = "correct the app, or give it what it lacks in `environment`,
 _NO_TABLE: Final = r"no such (table|column)|(relation|column) \S+ does not exist|Table \S+ doesn't exist"
 #: A library's error message -> its fix. The first match applies.
 _FIXES: Final = {
-    r"NoPermissionError|StoreRefusedError|[Nn]o permissions to": "set `result_backend: app`, because the"
-    " cluster's result store refuses the app's own keys",
+    r"NoPermissionError|StoreRefusedError|[Nn]o permissions to": "the cluster's result store refuses the"
+    " app's own keys: give the app its own result backend, and set `result_backend: app`",
     r"PRECONDITION_FAILED": "list the queue in `queues`, and do not declare it in the app",
     r"ACCESS_REFUSED": "list the name in `queues` (for tasks), `app_queues` or `app_exchanges`",
     r"'Channel' object has no attribute": "see `redis-broker-access`: the app takes its broker for Redis",
-    r"SystemCheckError": 'correct what Django reports, or set `environment: {CELERY_SKIP_CHECKS: "1"}`',
-    r"C_FORCE_ROOT": 'run as another user than root, or set `environment: {C_FORCE_ROOT: "1"}`',
+    r"C_FORCE_ROOT": 'run as another user than root, or set `C_FORCE_ROOT: "1"` in `environment`',
     r"ModuleNotFoundError|SerializerNotInstalled": "add the package to `app_source`",
-    _NO_TABLE: "migrate the database, or set `hooks: {before_release: [python -m django migrate --noinput]}`",
+    _NO_TABLE: "",  # depends on the app
 }
 
 
@@ -46,6 +46,8 @@ def start_failure(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
         pattern = next((pattern for pattern in _FIXES if re.search(pattern, output)), "")
         if pattern == _NO_TABLE and cluster.hooks.before_release:
             fixes.append("migrate the database first: only a deployment runs `hooks`")
+        elif pattern == _NO_TABLE:
+            fixes.append(review.migration_advice(manifest))
         else:
             fixes.append(_FIXES.get(pattern, _OTHERWISE))
     yield Fix("; ".join(dict.fromkeys(fixes)))

@@ -6,7 +6,7 @@ import textwrap
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.core.config.url_variables import BROKER
-from clusterkit.runtime.release.checks import removed
+from clusterkit.runtime.release.checks import removed, review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def producer_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str | 
         yield from (f"{call} needs `{name}`" for name in needed for call in _calls(manifest, name))
         producer = cluster.producers[0].name if cluster.producers else "web"
         keys = ", ".join(f"{name}: true" for name in needed)
-        yield Fix(f"in `producers`, set {{name: {producer}, {keys}}} (docs/howto/producers.md)")
+        yield Fix(f"in `producers`, set `{{name: {producer}, {keys}}}` (docs/howto/producers.md)")
 
 
 @rule(
@@ -124,13 +124,14 @@ def control_commands(_: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "info",
     "no deployment creates or migrates the app's tables",
-    fix="migrate the database first, or set `hooks: {before_release: [python -m django migrate --noinput]}`",
+    fix=review.migration_advice({"migration": "python manage.py migrate --noinput"}),
 )
-def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """A [hook](../howto/release.md#database-migrations-and-other-hooks) can migrate with each release."""
     has_no_hook = hasattr(cluster, "hooks") and not cluster.hooks.before_release
     if has_no_hook and cluster.result_backend == "app" and _backend(manifest) == "django-db":
         yield "the result backend needs the tables of django-celery-results"
+        yield Fix(review.migration_advice(manifest))
 
 
 @rule(
@@ -196,7 +197,8 @@ def relative_paths(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "the result store may refuse this code, with StoreRefusedError or NoPermissionError",
-    fix="give locks, counters and caches their own Redis URL, or set `result_backend: app`",
+    fix="give locks, counters and caches their own Redis URL or, if the app has a result backend of its own,"
+    " set `result_backend: app`",
 )
 def result_store_access(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """The cluster's result store accepts only the keys of Celery and of clusterkit.
