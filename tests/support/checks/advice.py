@@ -2,16 +2,20 @@
 
 A line to paste is in backticks: `key: value` for the inventory, `{name: ..., key: value}` for an entry of the
 list that the message names, and `key = value` for the app's code or, "under [table]", for `pyproject.toml`.
+A command, as in "run `uv lock` in FOLDER", has the key `run`.
 """
 
 from __future__ import annotations
 
 import ast
 import re
+import subprocess
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import yaml
+
+from tests.support.commands.userproject import USER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,6 +29,7 @@ _LINE = re.compile(
     rf"(?P<verb>\w* ?\w* ?)`(?P<line>\{{?(?P<key>[\w.{_VALUE}-]+)(?P<sign>: | = |=(?!=))[^`]+)`"
     r"(?: under (?P<table>\[[\w.]+\]))?(?P<producers> for (?:a|each) producer)?"
 )
+_COMMAND = re.compile(r"\brun `([^`]+)` in (\S+?)\.?(?:\s|$)")
 
 
 @dataclass(frozen=True)
@@ -39,11 +44,19 @@ class Project:
         return self.root / "deploy/clusters/local/group_vars/all.yml"
 
     def follow(self, text: str, key: str, into: str = "") -> None:
-        """Apply the lines for ``key`` in the message ``text``. Each replaces the former value of its key.
+        """Apply the lines for ``key`` in the message ``text``. Of `a` or `b`, take the first.
 
         ``into`` is the inventory's list whose entries take the line, if the message says so in words.
         """
-        lines = {match["line"]: match for match in _LINE.finditer(text) if match["key"] == key}
+        if key == "run":
+            ((command, folder),) = _COMMAND.findall(text)
+            subprocess.run(command.split(), cwd=folder, env=USER, check=True)
+            return
+        lines = {
+            match["line"]: match
+            for match in _LINE.finditer(text)
+            if match["key"] == key and not text.endswith("` or ", 0, match.start("line") - 1)
+        }
         assert lines, f"no line for {key} in: {text}"
         for line, match in lines.items():
             if match["table"]:
@@ -92,6 +105,7 @@ def printed_in(file: Path) -> Iterator[tuple[str, str]]:
             keys = [match["key"] for match in _LINE.finditer(text) if not match["verb"].endswith("as in ")]
             keys += re.findall(rf"\bset `({_VALUE})`", text)
             keys += re.findall(r"\bset (\w+)(?:: | = |=)", text)  # a case for it fails until it has backticks
+            keys += ["run"] if _COMMAND.search(text) else []
             yield from ((function.name, re.escape(key).replace(_VALUE, r"\w+")) for key in keys)
 
 

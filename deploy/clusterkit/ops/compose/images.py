@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.build import images
+from clusterkit.ops.build import images, import_failure
 from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
-from clusterkit.ops.config import routes
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime.release.environment import VARIABLE
@@ -203,7 +202,7 @@ def manifest(cluster: Cluster, image: str, environment: AppEnvironment) -> Manif
             environment={**os.environ, VARIABLE: given},
         )
     except DeployError as error:
-        raise routes.import_failure(
+        raise import_failure.explain(
             "the app cannot be imported; the running release was not changed:", str(error), cluster
         ) from error
     found: Manifest = json.loads(output)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.config import missing_module
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime.core.config import capabilities
-from clusterkit.runtime.release import import_error
 from clusterkit.runtime.release.checks import review
 
 if TYPE_CHECKING:
@@ -18,29 +15,6 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.runtime.contract.manifest import Manifest
-
-#: The next step when a release's app cannot be imported, and the import check names none.
-_CORRECT_APP: Final = (
-    "fix the app, celery_app or app_source and run the command again. If the app needs"
-    " environment variables, set them in the inventory: docs/howto/secrets.md"
-)
-#: The line with which `errors.report` ends an error of the import check.
-_NEXT_STEP: Final = re.compile(r"\n[ \t]*next:  (.*)")
-
-
-def import_failure(title: str, output: str, cluster: Cluster) -> ReleaseError:
-    """Return the error for a failed import check that printed ``output``, with the check's own next step."""
-    steps = _NEXT_STEP.findall(output)
-    details = import_error.cause_first(_NEXT_STEP.sub("", output))
-    next_step = steps[-1] if steps else _CORRECT_APP
-    if missing := re.search(r"No module named '(\w[\w.]*)'", details.strip().partition("\n")[0]):
-        if explained := missing_module.explain(missing[1], cluster):
-            return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
-        next_step = (
-            f"add the package that has {missing[1]} to the app's dependencies, or correct celery_app or"
-            " app_source (docs/reference/app-build.md)"
-        )
-    return ReleaseError(f"{title}\n{details}", next_step=next_step)
 
 
 def derived(cluster: Cluster, manifest: Manifest, notify: Callable[[str], None]) -> Cluster:

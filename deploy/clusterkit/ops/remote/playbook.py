@@ -25,7 +25,6 @@ import yaml
 from clusterkit.ops.common import host_keys, resources, ssh_errors
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
-from clusterkit.ops.config import routes
 from clusterkit.ops.remote import orphans, stopping
 from clusterkit.ops.remote.timings import TaskRun
 from clusterkit.ops.state import identity, lock
@@ -627,7 +626,9 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if playbook == "preflight":
         return UnreachableError(outcome.failures)
     if any(failure.result.get("import_failed") for failure in outcome.failures):
-        return routes.import_failure(
+        from clusterkit.ops.build import import_failure  # noqa: PLC0415 - most commands build nothing
+
+        return import_failure.explain(
             "the app failed to load, so the release was not activated:",
             redacted(str(outcome.failures[0]), secrets),
             cluster,

@@ -11,6 +11,7 @@ import re
 import sqlite3
 import subprocess
 import sys
+import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -21,10 +22,12 @@ import pytest
 import yaml
 from rich.console import Console
 
+from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report, app_settings, routes
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.state.credentials import app_environment, secrets
@@ -32,7 +35,7 @@ from clusterkit.runtime.release.hook import HookOrder
 from tests.component.ops.build.test_wheelhouse import sdist, wheel
 from tests.support.checks import advice
 from tests.support.checks.advice import HERE, Project
-from tests.support.harness import ROOT
+from tests.support.harness import BIN, ROOT
 from tests.unit.ops.build.test_app_wheel import write
 
 if TYPE_CHECKING:
@@ -41,13 +44,7 @@ if TYPE_CHECKING:
 
 KIT = ROOT / "deploy/clusterkit"
 #: The code whose messages need a case.
-ADVISERS = (
-    "runtime/release",
-    "ops/build",
-    "ops/init",
-    "ops/config/missing_module.py",
-    "ops/config/routes.py",
-)
+ADVISERS = ("runtime/release", "ops/build", "ops/init")
 #: Functions whose messages quote a line that is not for pasting.
 QUOTING = {
     "inspect_in_task": "the user moves the call; `producer_permission` then has the line",
@@ -156,6 +153,19 @@ def old_pin(root: Path, *, has_newer: bool) -> None:
         other.rename(other.with_name(f"paint-1-{tag}.whl"))
 
 
+def without_requirements(root: Path) -> None:
+    (root / "requirements.txt").unlink()
+
+
+def stale_lock(root: Path) -> None:
+    uv_lock(root)
+    (root / "pyproject.toml").write_text(PLAIN.replace("celery", "six"))
+
+
+def uv_lock(root: Path, *options: str) -> None:
+    subprocess.run([BIN / "uv", "lock", "--python", sys.executable, *options], cwd=root, check=True)
+
+
 OWN_INDEX = "--no-index\n--find-links index\n"
 OTHER_MINOR = sys.version_info.minor + 1
 APP = """\
@@ -199,6 +209,11 @@ version = "1"
 dependencies = %s
 """
 PLAIN = "[project]\nname = 'shop'\nversion = '1'\ndependencies = ['celery']\n"
+POETRY = '[tool.poetry]\npackage-mode = false\n[tool.poetry.dependencies]\npython = "^3.11"\ncelery = "*"\n'
+POETRY_PACKAGE = POETRY.replace("package-mode = false", 'name = "store"\nversion = "1"') + (
+    '[build-system]\nrequires = ["poetry-core"]\nbuild-backend = "poetry.core.masonry.api"\n'
+)
+PIPFILE = '[packages]\ncelery = "*"\n[dev-packages]\npython-dotenv = "*"\n'
 DJANGO_PACKAGES = ["django>=5.2,<6", "django-celery-beat", "django-celery-results"]
 DJANGO_SETTINGS = """\
 import os
@@ -224,12 +239,12 @@ def django(source: str = "", settings: str = "") -> dict[str, str]:
 
 
 def hook_case(variant: str, files: dict[str, str], **keys: Any) -> Case:
-    defaults = {"finding": "no-migration-hook", "run": installed, "settings": {"result_backend": "app"}}
-    return Case("migration_advice", "hooks", files=files, variant=variant, **defaults | keys)
+    keys = {"finding": "no-migration-hook", "run": installed, "settings": {"result_backend": "app"}} | keys
+    return Case("migration_advice", "hooks", files=files, variant=variant, **keys)
 
 
 def missing_case(variant: str, key: str, files: dict[str, str], **keys: Any) -> Case:
-    return Case("explain", key, "import dotenv", files=files, run=installed, variant=variant, **keys)
+    return Case("_missing_module", key, "import dotenv", files=files, run=installed, variant=variant, **keys)
 
 
 CASES = [
@@ -372,11 +387,54 @@ CASES = [
     ),
     missing_case("file", "app_source", {"requirements/local.txt": "-r base.txt\npython-dotenv>=1  # ours"}),
     Case(
-        "explain",
+        "_missing_module",
         "package",
         "import rates",
         files={"pyproject.toml": PACKAGE % ["celery"], "src/store/__init__.py": "", "rates.py": ""},
         run=installed,
+    ),
+    missing_case(
+        "poetry",
+        "dependency_groups",
+        {"pyproject.toml": f'{POETRY}[tool.poetry.group.dev.dependencies]\npython-dotenv = "*"'},
+    ),
+    missing_case("pipenv", "dependency_groups", {"Pipfile": PIPFILE}, prepare=without_requirements),
+    Case(
+        "_missing_module",
+        "package",
+        "import rates",
+        files={"pyproject.toml": POETRY_PACKAGE, "store/__init__.py": "", "rates.py": ""},
+        prepare=without_requirements,
+        run=installed,
+        variant="poetry",
+    ),
+    Case(
+        "advice",
+        "dependency_files",
+        files={"requirements/live.txt": "celery"},
+        prepare=without_requirements,
+        run=built,
+    ),
+    Case(
+        "files",
+        "dependency_files",
+        files={"pyproject.toml": PLAIN, "Pipfile": PIPFILE, "Pipfile.lock": "{}"},
+        prepare=uv_lock,
+        run=built,
+    ),
+    Case(
+        "export",
+        "run",
+        files={"pyproject.toml": PLAIN},
+        prepare=stale_lock,
+        run=built,
+    ),
+    Case(
+        "_suggest_unlocking",
+        "dependency_overrides",
+        files={"pyproject.toml": PLAIN.replace("'celery'", "'celery', 'redis'")},
+        prepare=lambda root: uv_lock(root, "--upgrade-package", "redis==3.5.3"),
+        run=built,
     ),
     Case(
         "_check_source",
@@ -424,7 +482,7 @@ def migrate(cluster: Cluster) -> None:
     """Run the cluster's hook in the release that `check` has installed, and see the tables."""
     (python,) = cluster.state_dir.glob("check/releases/*/venv/bin/python")
     order = HookOrder(list(cluster.hooks.before_release), 300, "{}", dict(cluster.environment), [])
-    command = [python, "-I", "-m", "clusterkit.runtime._deploy.hook"]
+    command = [str(python), "-I", "-m", "clusterkit.runtime._deploy.hook"]
     output = subprocess.check_output(command, cwd=cluster.state_dir, env={}, input=order.packed(), text=True)
     assert [result["code"] for result in json.loads(output)] == [0], output
     with closing(sqlite3.connect(cluster.environment["SHOP_DATABASE"])) as database:
@@ -456,10 +514,11 @@ def test_the_printed_line_removes_the_problem(case: Case, tmp_path: Path) -> Non
     project = create(case, tmp_path / "project")
     name = case.finding or case.origin.replace("_", "-")
     before = loader.load("local", project.root)
+    subjects: tuple[str, ...] = ()
     try:
         report = case.run(before)
     except ReleaseError as error:
-        text, subjects = f"{error}\n{error.next_step}", ()
+        text = f"{error}\n{error.next_step}"
         assert len(text.splitlines()) < 20, text
     else:
         (finding,) = (finding for finding in report.findings if finding.id == name)
@@ -480,10 +539,26 @@ def test_the_printed_line_removes_the_problem(case: Case, tmp_path: Path) -> Non
     assert not (set(left) & set(subjects) if case.remains else left), report.text()
 
 
+def test_the_lines_that_init_prints_let_setuptools_find_the_package(tmp_path: Path) -> None:
+    write(
+        root := tmp_path / "shop",
+        **{"pyproject.toml": PLAIN, "shop/__init__.py": APP, "shop/mail/__init__.py": ""},
+    )
+    (hint,) = (warning for warning in scaffold.init(root).warnings if "[tool.setuptools" in warning)
+    command = ["uv", "build", "--wheel", "--no-build-isolation", "--python", sys.executable]
+    with pytest.raises(ReleaseError, match="find` directive"):
+        run(command, "building", root)
+    write(root, **{"pyproject.toml": PLAIN + hint.partition("\n")[2]})
+    run(command, "building", root)
+    with zipfile.ZipFile(next(root.glob("dist/*.whl"))) as archive:
+        assert {name for name in archive.namelist() if name.endswith(".py")} == {
+            "shop/__init__.py",
+            "shop/mail/__init__.py",
+        }
+
+
 def test_every_line_to_paste_has_a_case() -> None:
-    files = [
-        file for name in ADVISERS for file in ([KIT / name] if "." in name else (KIT / name).rglob("*.py"))
-    ]
+    files = [file for folder in ADVISERS for file in (KIT / folder).rglob("*.py")]
     printed = {line for file in files for line in advice.printed_in(file)}
     tried = {(case.origin, key) for case in CASES for key in case.keys.split()}
     assert {origin for origin, _ in printed} >= {origin for origin, _ in tried} | QUOTING.keys()

@@ -12,10 +12,11 @@ import pytest
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app
+from clusterkit.ops.build import import_failure
 from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import app_report, routes
+from clusterkit.ops.config import app_report
 from clusterkit.ops.init import scaffold
 from clusterkit.ops.init.detect import detect
 from clusterkit.ops.inventory import loader
@@ -261,7 +262,7 @@ def test_names_a_missing_module_that_the_project_has(tmp_path: Path, module: str
     write(tmp_path, **{"shop.py": APP, "settings/main.py": "", "redis/redis.conf": ""})
     scaffold.init(tmp_path)
     output = f"h1: failed\n{import_error.summary(ModuleNotFoundError(f'No module named {module!r}'))}"
-    assert routes.import_failure("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
+    assert import_failure.explain("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
 
 
 def project(folder: Path, services: str, **files: str) -> Path:

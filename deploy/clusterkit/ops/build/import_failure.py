@@ -1,14 +1,16 @@
-"""Find where a project has a module that its release lacks, and the line that adds the module."""
+"""Explain why a release's app cannot be imported, and where the project has a module that is missing."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
-import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.build import dependencies, plain_folder
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.runtime.release import import_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -16,17 +18,42 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 
-def explain(module: str, cluster: Cluster) -> tuple[str, str] | None:
+#: The next step when a release's app cannot be imported, and the import check names none.
+_CORRECT_APP: Final = (
+    "fix the app, celery_app or app_source and run the command again. If the app needs"
+    " environment variables, set them in the inventory: docs/howto/secrets.md"
+)
+#: The line with which `errors.report` ends an error of the import check.
+_NEXT_STEP: Final = re.compile(r"\n[ \t]*next:  (.*)")
+
+
+def explain(title: str, output: str, cluster: Cluster) -> ReleaseError:
+    """Return the error for a failed import check that printed ``output``, with the check's own next step."""
+    steps = _NEXT_STEP.findall(output)
+    details = import_error.cause_first(_NEXT_STEP.sub("", output))
+    next_step = steps[-1] if steps else _CORRECT_APP
+    if missing := re.search(r"No module named '(\w[\w.]*)'", details.strip().partition("\n")[0]):
+        if explained := _missing_module(missing[1], cluster):
+            return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
+        next_step = (
+            f"add the package that has {missing[1]} to the app's dependencies, or correct celery_app or"
+            " app_source (docs/reference/app-build.md)"
+        )
+    return ReleaseError(f"{title}\n{details}", next_step=next_step)
+
+
+def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
     """Return where the app's project has ``module`` and what to do, or None if the project does not tell."""
     if cluster.app.kind != "path":
         return None
     folder, path = Path(cluster.app.location), module.replace(".", "/")
     for name in (f"{path}.py", f"{path}/", f"src/{path}.py", f"src/{path}/"):
         if any(folder.glob(f"{name}*.py" if name.endswith("/") else name)):
-            settings = _toml(folder / "pyproject.toml")
+            settings = plain_folder.pyproject(folder)
             cure = f"add {name} to the app's wheel"
             # A plain folder cannot take its dependencies from a setup.py.
-            if "dependencies" in settings.get("project", {}) or (folder / "requirements.txt").exists():
+            is_listed = "dependencies" in settings.get("project", {}) or "poetry" in settings.get("tool", {})
+            if is_listed or (folder / "requirements.txt").exists():
                 cure += (
                     ", or deploy the whole folder with `package = false` under [tool.uv] in pyproject.toml"
                 )
@@ -48,15 +75,11 @@ def explain(module: str, cluster: Cluster) -> tuple[str, str] | None:
 
 def _unused_requirements(folder: Path, cluster: Cluster) -> Iterator[tuple[str, str, str]]:
     """Yield each optional requirement of the project, its place, and the inventory line that installs it."""
-    settings, app = _toml(folder / "pyproject.toml"), cluster.app
-    poetry_groups = settings.get("tool", {}).get("poetry", {}).get("group", {})
-    groups = {name: group.get("dependencies", ()) for name, group in poetry_groups.items()}
-    for group, requirements in (groups | settings.get("dependency-groups", {})).items():
+    settings, app = plain_folder.pyproject(folder), cluster.app
+    for group, packages in dependencies.groups(folder).items():
         line = f"dependency_groups: {json.dumps([*cluster.dependency_groups, group])}"
         if group not in cluster.dependency_groups:
-            # Other entries include another group, which has its own turn.
-            named = (requirement for requirement in requirements if isinstance(requirement, str))
-            yield from ((requirement, f"the group {group} of pyproject.toml", line) for requirement in named)
+            yield from ((package, f"the dependency group {group}", line) for package in packages)
     location, chosen = os.path.relpath(folder, cluster.root), re.findall(r"[\w.-]+", app.extras)
     location = location if location.startswith(".") else f"./{location}"
     for extra, requirements in settings.get("project", {}).get("optional-dependencies", {}).items():
@@ -71,9 +94,3 @@ def _unused_requirements(folder: Path, cluster: Cluster) -> Iterator[tuple[str, 
             source = [location + app.extras, *app.requirements, requirement]
             if requirement not in app.requirements:
                 yield requirement, str(file.relative_to(folder)), f"app_source: {json.dumps(source)}"
-
-
-def _toml(path: Path) -> dict[str, Any]:
-    with contextlib.suppress(OSError, ValueError):
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    return {}
