@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 _SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
 #: Settings that name a database server. A SQLite file would be in the release, which is read-only on hosts.
-_SERVER: Final = re.compile(r"(?m)^[^#\n]*(backends\.(?!sqlite)(postg|mysql|oracle)|DATABASE_URL|env\.db)")
+_SERVER: Final = re.compile(r"(?mi)^[^#\n]*(backends\.(postg|mysql|oracle)|database_url|env\.db|\bhost[\"'])")
 
 
 def release_hook(root: Path, folder: Path, modules: list[Path]) -> tuple[str, str]:

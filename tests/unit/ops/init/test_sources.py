@@ -22,6 +22,7 @@ DEVELOPMENT = "command: celery -A shop worker -P solo, environment: {DEBUG: 1, K
 PRODUCTION = "command: celery -A shop worker -c 8, environment: {MODE: live}"
 MANAGE = 'import django\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.local")'
 POSTGRES = 'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
+MIGRATE = "python manage.py migrate --noinput"
 GROUPS = '[project]\ndependencies = ["celery"]\n[dependency-groups]\ndev = ["a"]\njobs = ["b"]\n'
 
 
@@ -132,9 +133,10 @@ def test_equal_worker_nodes_are_written_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("files", "hooks"),
     [
-        ({"manage.py": MANAGE, "settings.py": POSTGRES}, ["python manage.py migrate --noinput"]),
+        ({"manage.py": MANAGE, "settings.py": POSTGRES}, [MIGRATE]),
         ({"src/manage.py": MANAGE, "settings.py": POSTGRES}, ["python src/manage.py migrate --noinput"]),
         ({"manage.py": MANAGE, "settings.py": POSTGRES.replace("postgresql", "sqlite3")}, []),
+        ({"manage.py": MANAGE, "a.py": "DATABASES = {0: dj_database_url.config()}"}, [MIGRATE]),
         ({"manage.py": "import flask_script", "settings.py": POSTGRES}, []),
         ({"Procfile": "release: alembic upgrade head && ./seed"}, ["alembic upgrade head && ./seed"]),
     ],
