@@ -40,13 +40,9 @@ def translate_both(project: Project, app: str, named: Sequence[Path] = ()) -> tu
         return Translation(app, omitted=omitted), Translation(app)
 
     local = min(names, key=lambda name: bool(_REMOTE.search(name)))
-    services = files[local]
-    if _REMOTE.search(local):
-        services = [replace(service, variables={}, env_files={}) for service in services]
+    services = [_for_this_machine(service, local) for service in files[local]]
     development = translate(services, app)
     development.taken.insert(0, f"{local}: the workers")
-    if _REMOTE.search(local):
-        development.omitted.append(f"{local}: its variables for `local` and `compose`; add this machine's")
 
     remote = min(names, key=lambda name: (not PRODUCTION.search(name), bool(DEVELOPMENT.search(name))))
     development.omitted += [f"{name}: not used; see --from" for name in names if name not in {local, remote}]
@@ -70,6 +66,15 @@ def translate_both(project: Project, app: str, named: Sequence[Path] = ()) -> tu
 
 def _has_worker(services: list[Service]) -> bool:
     return any(service.is_worker for service in services)
+
+
+def _for_this_machine(service: Service, file: str) -> Service:
+    """Return ``service``, which ``file`` declares, without the variables of a real deployment."""
+    places = [name for name in (file, *service.env_files) if _REMOTE.search(name)]
+    if not places:
+        return service
+    notice = f"{places[0]}: the variables of `{service.name}` for `local` and `compose`; add this machine's"
+    return replace(service, variables={}, env_files={}, omitted=[*service.omitted, notice])
 
 
 def _production(root: Path, services: list[Service], development: list[Service], app: str) -> Translation:

@@ -99,10 +99,16 @@ def test_production_takes_nothing_from_this_machines_dotenv(tmp_path: Path) -> N
     assert worker(tmp_path, "production") == ("prefork", "auto", {"A": "b", "TOKEN": "real"})
 
 
-@pytest.mark.parametrize("name", ["compose.prod.yml", "compose.staging.yml"])
-def test_a_local_cluster_does_not_get_a_deployments_database(tmp_path: Path, name: str) -> None:
-    init(tmp_path, {name: compose(PRODUCTION)})
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [("compose.prod.yml", ""), ("compose.staging.yml", ""), ("compose.yml", "env_file: .env.prod")],
+)
+def test_a_local_cluster_does_not_get_a_deployments_database(tmp_path: Path, name: str, keys: str) -> None:
+    omitted = init(tmp_path, {name: compose(f"{PRODUCTION}, {keys}"), ".env.prod": "DATABASE=real"})[
+        "omitted"
+    ]
     assert worker(tmp_path, "local") == ("prefork", 8, {})
+    assert "the variables of `jobs` for `local`" in omitted[0]
 
 
 def test_from_merges_the_files_that_it_names(tmp_path: Path) -> None:
