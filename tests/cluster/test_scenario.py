@@ -28,7 +28,7 @@ from clusterkit.runtime.errors import ClusterkitError
 from tests.support.clusters.load import Execution, Load, has_started
 from tests.support.commands import execchecks
 from tests.support.harness import WAIT_TIMEOUT, eventually
-from tests.support.lab import labapp, labimage, powercut
+from tests.support.lab import labapp, labimage, powercut, scriptinventory
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster, up_result
 from tests.support.lab.operators import Operator, wait_for_version
 from tests.support.lab.stolen_secrets import locking_out, losing_nothing
@@ -203,6 +203,26 @@ def test_second_operator_releases_from_a_fresh_clone(cluster: LabCluster, tmp_pa
     assert ben.history() == history
 
 
+def test_a_script_inventory_that_returns_nothing_or_fails_changes_nothing(
+    cluster: LabCluster, tmp_path: Path
+) -> None:
+    with scriptinventory.used(cluster, tmp_path) as script:
+        assert up_result(cluster.make("cluster-up", "JSON=1"))["changes"] == 0
+        script.write_text("#!/bin/sh\necho {}\n")
+        assert "remove h1 from brokers" in cluster.make("cluster-up", "YES=1", code=4).stderr
+        script.write_text("#!/bin/sh\nexit 1\n")
+        failed = "it failed: cannot read the hosts from"
+        assert failed in eventually(lambda: _healthy_log(cluster), what="the status is healthy")
+        assert failed in cluster.make("submit", f"TASK={ECHO}", "ARGS=[1]").stderr
+
+
+def _healthy_log(cluster: LabCluster) -> str:
+    """Return the status's standard error if the cluster is healthy, else ""."""
+    with Operator(cluster.name, cluster.directory).started("status") as process:
+        log = process.communicate(timeout=WAIT_TIMEOUT)[1]
+    return "" if process.returncode else log
+
+
 def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) -> None:
     def pids() -> dict[tuple[str, str], int]:
         services = cluster.healthy()["services"]  # any other status may lack a slow host
@@ -321,7 +341,8 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
         # The new hosts have new SSH keys, so keep the new lab's inventory.
         labapp.write_settings(cluster)
         restore = ("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "KEEP=1", "JSON=1")
-        result = up_result(cluster.make(*restore))
+        with scriptinventory.used(cluster, tmp_path):
+            result = up_result(cluster.make(*restore))
     MEASUREMENTS.append(f"3 new hosts restored from a backup: {result['seconds']} s")
     cluster.healthy()
     app = client.connect(path=old_client, timeout=WAIT_TIMEOUT)

@@ -27,6 +27,7 @@ from clusterkit.ops.inventory.model import (
     WorkerNode,
 )
 from clusterkit.ops.inventory.model.canary import Canary
+from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.runtime import errors as runtime_errors
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import ClusterkitError
@@ -200,6 +201,9 @@ def _inventory() -> str:
         "\n## Keys of each `secrets` entry\n",
         "Set one of `file`, `variable` and `command`. The secret is read again on every deployment.\n",
         _table(AppSecret),
+        "\n## Keys of `hosts_from`\n",
+        "See [your own Ansible inventory](../howto/hosts.md#use-your-own-ansible-inventory).\n",
+        _table(HostSource),
         "\n## Keys of `hooks`\n",
         _table(Hooks),
         "\n## Keys of `canary`\n",

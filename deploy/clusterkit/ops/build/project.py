@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory.loader import HOSTS_FILE
+from clusterkit.ops.inventory.loader import is_inventory
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 
@@ -56,7 +56,7 @@ def _holds_inventories(path: Path) -> bool:
     Also return true for its parent `deploy/`, if `clusters/` is the parent's only entry.
     """
     if path.parts[-2:] == CLUSTERS.parts:
-        return any(path.glob(f"*/{HOSTS_FILE}"))
+        return any(map(is_inventory, path.glob("*")))
     inner = path / CLUSTERS.name
     return path.is_dir() and list(path.iterdir()) == [inner] and _holds_inventories(inner)
 

@@ -96,10 +96,11 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
 
     loaded = _load(cluster, "remove")
     brokers.remove(loaded, host, stderr)
-    print_line(
-        f"{host} is no longer a broker of {loaded.name}; remove it from the group brokers in"
-        f" {loaded.directory / 'hosts.yml'}"
-    )
+    place = f"the group brokers in {loaded.directory / 'hosts.yml'}"
+    if source := loaded.hosts_from:
+        deploy = loaded.command("cluster up", "--remove-server", host)
+        place = f"{source.brokers} in {source.inventory}, then run {deploy}"
+    print_line(f"{host} is no longer a broker of {loaded.name}; remove it from {place}")
 
 
 @commands.command()

@@ -45,6 +45,7 @@ from clusterkit.ops.cli.options import (
     Finish,
     Force,
     Json,
+    RemoveServer,
     Revoke,
     SkipUnreachable,
     Verbose,
@@ -52,6 +53,7 @@ from clusterkit.ops.cli.options import (
     Yes,
     command_group,
     load,
+    load_changed,
     load_deployed,
 )
 from clusterkit.ops.cli.tasks import failed, queue, schedule, task
@@ -129,7 +131,9 @@ app.command()(init.schema)
 
 # The help shows the first sentence of each docstring. For the order of commands, see `headings`.
 @cluster_commands.command()
-def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+def preflight(
+    cluster: ClusterName = DEFAULT_CLUSTER, remove_server: RemoveServer = None, as_json: Json = False
+) -> None:
     """Check that the hosts and servers meet the cluster's requirements.
 
     Ends with the guarantees that hold, are weaker or are unknown. Changes nothing, but tests an existing
@@ -142,7 +146,7 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations.deploy import prepare
 
-    loaded = load(cluster)
+    loaded = load_changed(cluster, remove_server, yes=True)
     hosts, servers = prepare.preflight(loaded, stderr)
     if as_json:
         print_json(
@@ -169,6 +173,8 @@ def up(
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
     allow_stopped: AllowStopped = False,
+    remove_server: RemoveServer = None,
+    yes: Yes = False,
     verbose: Verbose = False,
     show_times: Annotated[bool, typer.Option("--times", help="Show the duration of each step.")] = False,
     as_json: Json = False,
@@ -194,7 +200,7 @@ def up(
     from clusterkit.ops.remote import timings
     from clusterkit.ops.state.records import drain_marks
 
-    loaded = load(cluster)
+    loaded = load_changed(cluster, remove_server, yes=yes)
     options = up.Options(
         bundle=bundle,
         full=full,
@@ -259,7 +265,7 @@ def show_status(
     elif watch:
         status.watch(lambda: load_deployed(cluster), status_of, as_json=as_json)
     else:
-        status.print_once(status_of(load_deployed(cluster)), as_json=as_json)
+        status.print_once(status_of(load_deployed(cluster, ask_source=True)), as_json=as_json)
 
 
 cluster_commands.command()(plan.plan)

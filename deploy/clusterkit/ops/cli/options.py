@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import platform
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from clusterkit.ops.cli.console import print_warnings
+from clusterkit.ops.cli.console import confirm_steps, print_warnings
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.errors import (
@@ -16,6 +17,8 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from typer.core import TyperGroup
 
     from clusterkit.ops.inventory.model import Cluster
@@ -90,14 +93,46 @@ AllowStopped = Annotated[
     bool, typer.Option("--allow-stopped", help="Deploy a stopped release, or the next one without evidence.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
+RemoveServer = Annotated[
+    list[str] | None,
+    typer.Option(metavar="HOST", help="Accept that hosts_from has lost this broker or result store host."),
+]
 
 
-def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
+def load_changed(name: str, removable: list[str] | None, *, yes: bool) -> Cluster:
+    """Like `load`, but use the hosts that `hosts_from` has now, and not the deployed ones.
+
+    Of the servers, only the ``removable`` ones may be missing. Other losses need ``yes`` or a confirmation.
+    """
+    from clusterkit.ops.state.records import source_hosts
+
+    def follow(cluster: Cluster) -> None:
+        if losses := source_hosts.follow(cluster, removable or ()):
+            steps = "\n  ".join(["hosts_from differs from the deployed hosts. A deployment will:", *losses])
+            confirm_steps(steps, "the inventory in hosts_from may be incomplete", yes=yes)
+
+    return load(name, compare=follow)
+
+
+def _warn_of_source(cluster: Cluster, *, always: bool = False) -> None:
+    from clusterkit.ops.state.records import source_hosts
+
+    print_warnings(*source_hosts.refresh(cluster, always=always))
+
+
+def load(
+    name: str,
+    *,
+    containers: bool = False,
+    secrets: bool = True,
+    compare: Callable[[Cluster], None] = _warn_of_source,
+) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `host drain` has stopped.
 
     Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
 
     If ``secrets`` is true, update this machine's connection settings from the vault file and the hosts.
+    ``compare`` is called for a cluster that has `hosts_from`, once the deployed hosts are known.
     """
     from clusterkit.ops.inventory import loader
     from clusterkit.ops.remote import reachability
@@ -112,6 +147,8 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
     identity.check_inventory(cluster)
     if cluster.on_hosts:
         shared.pull(cluster)
+        if cluster.hosts_from:
+            compare(cluster)
         if secrets:
             keystore.refresh(cluster)
         cluster = loader.load(name, ROOT)
@@ -147,16 +184,19 @@ def command_group(summary: str, cls: type[TyperGroup] | None = None) -> typer.Ty
     return typer.Typer(cls=cls, no_args_is_help=True, rich_markup_mode=None, help=summary)
 
 
-def load_deployed(name: str, *, containers: bool = False, connects: bool = True) -> Cluster:
+def load_deployed(
+    name: str, *, containers: bool = False, connects: bool = True, ask_source: bool = False
+) -> Cluster:
     """Load a cluster's inventory. Raise `NoClusterError` if this checkout lacks the cluster's passwords.
 
     ``connects`` means that the caller will connect to the broker or result store. In that case, raise
     `PreflightError` if neither a route nor SSH leads there. ``containers`` allows a Docker Compose cluster.
+    ``ask_source`` reads the inventory in `hosts_from`, to warn if it fails or lacks deployed hosts.
     """
     from clusterkit.ops.remote import reachability
     from clusterkit.ops.state.credentials import keystore
 
-    cluster = load(name, containers=containers)
+    cluster = load(name, containers=containers, compare=partial(_warn_of_source, always=ask_source))
     if not keystore.has_secrets(cluster):
         there = (
             "commit its vault.yml there, and run git pull here"

@@ -35,7 +35,9 @@ def resolved(cluster: Cluster) -> Cluster:
         raise PreflightError(
             "some host addresses cannot be used:",
             problems,
-            next_step=f"set {ADDRESS_VARIABLE} of these hosts in {cluster.directory / 'hosts.yml'}",
+            next_step="set `hosts_from.address` to the host variable that has their IPv4 address"
+            if cluster.hosts_from
+            else f"set {ADDRESS_VARIABLE} of these hosts in {cluster.directory / 'hosts.yml'}",
         )
     return cluster.model_copy(update={"hosts": hosts})
 

@@ -112,6 +112,7 @@ class _Reader:
         self.direct: dict[str, dict[str, None]] = {}
         self.children: dict[str, dict[str, None]] = {}
         self.places: dict[str, KeyPath] = {}
+        self.used: set[str] = set()
         self.host_places: dict[str, KeyPath] = {}
         self.addresses: dict[str, str] = {}
         self.variables: dict[str, dict[str, Any]] = {}
@@ -125,8 +126,8 @@ class _Reader:
             self._group(group, body, (group,))
 
     def _group(self, group: str, body: Any, path: KeyPath) -> None:
-        if group not in (*GROUPS, "all"):
-            self._report(path, f"unknown group. {did_you_mean(group, GROUPS, otherwise='Groups')}")
+        if group == "retired":  # of the playbook `retire`
+            self._report(path, "is a reserved name: rename the group")
         self.places.setdefault(group, path)
         self.direct.setdefault(group, {})
         self.children.setdefault(group, {})
@@ -174,6 +175,9 @@ class _Reader:
 
     def resolve(self, optional: Collection[str]) -> HostGroups:
         members: dict[str, tuple[str, ...]] = {group: self._members(group, ()) for group in GROUPS}
+        for group in self.places.keys() - {"all", *self.used}:
+            hint = did_you_mean(group, GROUPS, otherwise="List it in the `children` of one of")
+            self._report(self.places[group], f"unknown group. {hint}")
         if isinstance(self.document.data, dict):
             for group in GROUPS:
                 if group not in optional:
@@ -190,6 +194,7 @@ class _Reader:
         if group in parents:
             self._report(self.places[group], "is a child of itself")
             return ()
+        self.used.add(group)
         members = dict(self.direct.get(group, {}))
         for child in self.children.get(group, {}):
             members |= dict.fromkeys(self._members(child, (*parents, group)))

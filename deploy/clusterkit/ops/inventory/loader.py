@@ -6,7 +6,7 @@ clusterkit settings in other group_vars) are rejected, so that nothing is silent
 
 from __future__ import annotations
 
-import copy
+import contextlib
 import json
 import re
 from pathlib import Path
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory import host_groups, omitted, paths, project_root, rules
+from clusterkit.ops.inventory import host_groups, host_source, omitted, paths, project_root, rules
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
-from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
+from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS, HostSource
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import NoClusterError
@@ -49,6 +49,7 @@ _NOT_INVENTORY = (
 )
 _OF_EXISTING_SERVERS: Final = {(key,) for key in (*URL_KEYS.values(), *DEPENDENT_KEYS)}
 _INVENTORY_FOLDERS = ("group_vars", "host_vars")
+_IN_SOURCE: Final = "has no effect with `hosts_from`: move it to the inventory that that key names"
 _KNOWN_ENTRIES = (HOSTS_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
 
@@ -66,12 +67,24 @@ def load(cluster: str | Path, root: Path, original: Path | None = None) -> Clust
     """
     root = root.resolve()
     directory = _find(cluster, root)
-    return _Loader(directory, root, original or directory).load()
+    reader = _Loader(directory, root, original or directory)
+    try:
+        return reader.load()
+    except InventoryError:
+        if reader.saved_hosts:  # the settings may name a host of the source that is not deployed yet
+            with contextlib.suppress(InventoryError):
+                return _Loader(directory, root, original or directory).load(from_source=True)
+        raise
 
 
 def clusters(root: Path) -> list[str]:
     """Return the names of the inventories below `deploy/clusters/` of the project ``root``."""
-    return sorted(file.parent.name for file in (root / "deploy" / "clusters").glob(f"*/{HOSTS_FILE}"))
+    return sorted(folder.name for folder in root.glob("deploy/clusters/*") if is_inventory(folder))
+
+
+def is_inventory(folder: Path) -> bool:
+    """Return whether ``folder`` has the hosts or the settings of a cluster."""
+    return (folder / HOSTS_FILE).is_file() or (folder / "group_vars").is_dir()
 
 
 def scale_marks(state_dir: Path) -> dict[str, Any]:
@@ -83,8 +96,9 @@ def scale_marks(state_dir: Path) -> dict[str, Any]:
 def settings(cluster: Cluster) -> dict[str, Any]:
     """Return the settings written in the inventory of ``cluster`` or the file it extends. Omit defaults."""
     reader = _Loader(cluster.directory, cluster.root, cluster.directory)
-    reader.load()
-    return {key: value for key, value in reader.explicit.items() if key != "extends"}
+    reader.read_settings()
+    paths.rebase(reader.raw, cluster.directory, cluster.root)
+    return {key: value for key, value in reader.raw.items() if key != "extends"}
 
 
 def _find(cluster: str | Path, root: Path) -> Path:
@@ -92,7 +106,7 @@ def _find(cluster: str | Path, root: Path) -> Path:
     if _CLUSTER_NAME.fullmatch(str(cluster)) and named.is_dir():
         return named.resolve()
     path = Path(cluster).expanduser()
-    if path.is_dir() and (len(path.parts) > 1 or (path / HOSTS_FILE).is_file()):
+    if path.is_dir() and (len(path.parts) > 1 or is_inventory(path)):
         return path.resolve()
     known = clusters(root)
     hint = (
@@ -118,16 +132,20 @@ class _Loader:
         self.warnings: list[Problem] = []
         self.reported: set[KeyPath] = set()
         self.raw: dict[str, Any] = {}
-        self.explicit: dict[str, Any] = {}
+        self.saved_hosts: host_source.Hosts = {}
+        self.generated_hosts: Path | None = None
         self.positions: dict[KeyPath, Position] = {}
         self.derivation: Derivation | None = None
 
-    def load(self) -> Cluster:
+    def read_settings(self) -> bool:
+        return self._read_all_variables() and self._read_shared()
+
+    def load(self, *, from_source: bool = False) -> Cluster:
         self._check_directory()
+        readable = self.read_settings()
         self._read_other_variables()
-        readable = self._read_all_variables() and self._read_shared()
-        groups = self._read_hosts()
         self._check_version()
+        groups = self._read_source(fresh=from_source) if self.raw.get("hosts_from") else self._read_hosts()
         settings = self._read_settings(groups) if readable else None
         if self.problems or settings is None:
             raise self._error()
@@ -152,6 +170,30 @@ class _Loader:
     def _read_hosts(self) -> host_groups.HostGroups:
         groups = host_groups.parse(read(self.directory / HOSTS_FILE), rules.unneeded_groups(self.raw))
         self.problems += groups.problems
+        return groups
+
+    def _read_source(self, *, fresh: bool) -> host_groups.HostGroups:
+        if (self.directory / HOSTS_FILE).exists():
+            self._report(self.directory / HOSTS_FILE, "is replaced by `hosts_from`: delete this file")
+        self._add(
+            (path, _IN_SOURCE) for path in self.positions if path and str(path[0]).startswith("ansible_")
+        )
+        unneeded = rules.unneeded_groups(self.raw)
+        try:
+            HostSource.model_validate(self.raw["hosts_from"])
+        except ValidationError:  # reported with the other settings
+            return host_groups.HostGroups()
+        if self.problems:
+            return host_groups.HostGroups()
+        self.raw["hosts_from"] = dict.fromkeys(unneeded, "") | self.raw["hosts_from"]
+        if not (fresh or self.original in host_source.following):
+            self.saved_hosts = host_source.saved(self.state_dir)
+        hosts = self.saved_hosts or host_source.ask(
+            HostSource(**self.raw["hosts_from"]), self.original, self.root
+        )
+        self.generated_hosts = host_source.write(hosts, self.state_dir)
+        groups = host_groups.parse(read(self.generated_hosts), unneeded)
+        self._add((("hosts_from", *problem.path), problem.message) for problem in groups.problems)
         return groups
 
     def _all_files(self) -> list[Path]:
@@ -264,6 +306,8 @@ class _Loader:
                 below = file.relative_to(self.directory / folder)
                 of_all = folder == "group_vars" and below.parts[0].partition(".")[0] == "all"
                 if not of_all and file.is_file() and file.suffix in _VARIABLE_FILE_SUFFIXES:
+                    if self.raw.get("hosts_from"):
+                        self._report(file, _IN_SOURCE)
                     document = read(file)
                     self.problems += document.problems
                     self.problems += host_groups.only_ansible_variables(
@@ -274,7 +318,6 @@ class _Loader:
         paths.rebase(self.raw, self.original, self.root)
         written = rules.RawSettings(self.raw, groups.members, tuple(groups.hosts), self.root, self.original)
         self._add(_templates(self.raw, ()))
-        self.explicit = copy.deepcopy(self.raw)
         self.derivation = omitted.fill(written, self.state_dir)
         if self.derivation and "workers" in rules.unneeded_groups(self.raw):
             self._add([(("queues",), "is required if all worker nodes are external: list the app's queues")])
@@ -328,6 +371,8 @@ class _Loader:
                 "root": self.root,
                 "members": groups.members,
                 "hosts": groups.hosts,
+                "host_variables": groups.variables,
+                "generated_hosts": self.generated_hosts,
                 "nodes_everywhere": everywhere,
                 "derivation": self.derivation,
                 "ports_place": self._ports_place(),

@@ -305,6 +305,7 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
     },
     "systemd": {
         "client_networks": "other backends have no firewall",
+        "hosts_from": "other backends run on one machine",
         "worker_networks": "other backends have no firewall",
         "client_certificates": "other backends do not use TLS",
         "flower_certificate": "other backends do not use TLS",
@@ -365,7 +366,7 @@ def unneeded_groups(raw: dict[str, Any]) -> list[str]:
 
 
 def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
-    raw = written.raw
+    raw, place = written.raw, "hosts_from" if written.raw.get("hosts_from") else "hosts.yml"
     for group, key in URL_KEYS.items():
         if not raw.get(key):
             continue
@@ -374,7 +375,7 @@ def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
         elif raw.get("celery_settings") == "stock":
             yield (key,), "does not work with celery_settings: stock"
         elif written.members.get(group):
-            yield (key,), f"replaces the group {group}: remove that group from hosts.yml"
+            yield (key,), f"replaces the group {group}: remove that group from {place}"
     for key, needed in (DEPENDENT_KEYS | {"max_message_size": "broker_url"}).items():
         if raw.get(key) and not raw.get(needed):
             yield (key,), f"requires {needed}"

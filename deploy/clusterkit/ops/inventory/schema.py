@@ -90,7 +90,7 @@ def _hosts() -> dict[str, Any]:
     groups = _mapping(**{name: {"$ref": "#/definitions/Group"} for name in ("all", *GROUPS)})
     group = _mapping(
         hosts={"type": ["object", "null"], "additionalProperties": _mapping(**login, **address) | _ANSIBLE},
-        children=groups,
+        children=groups | {"additionalProperties": {"$ref": "#/definitions/Group"}},
         vars=_mapping(**login) | _ANSIBLE,
     )
     return {"description": "The groups and hosts of `hosts.yml`.", **groups, "definitions": {"Group": group}}

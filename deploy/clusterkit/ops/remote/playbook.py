@@ -392,7 +392,7 @@ class _Process:
                 private_data_dir=str(work),
                 ident=artifacts.name,
                 binary=sys.executable,
-                inventory=str(cluster.directory),
+                inventory=str(cluster.generated_hosts or cluster.directory),
                 cmdline=shlex.join([str(_LAUNCHER), *arguments, "--extra-vars", f"@{self._pipe}"]),
                 envvars={**_environment(cluster), **watched},
                 event_handler=self._handle,

@@ -17,7 +17,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model.existing import URL_KEYS
 from clusterkit.ops.state.credentials.vault import write_private
-from clusterkit.ops.state.records import deployed
+from clusterkit.ops.state.records import deployed, source_hosts
 from clusterkit.ops.state.records.deployed import Version
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.records.revisions import Repository
@@ -49,6 +49,7 @@ class Clone:
         cluster = self._cluster
         if not cluster.on_hosts:
             return
+        source_hosts.require_all(cluster)
         repository = Repository(cluster.directory)
         revision = repository.revision(self._is_inventory, untracked=True)
         mine = Version(content=_summary(cluster), revision=revision)
@@ -167,7 +168,8 @@ def _lack_in_git(repository: Repository, revision: Revision, *, has_had: bool) -
 
 def _summary(cluster: Cluster) -> dict[str, str]:
     """Return subject -> digest for everything that the inventory's files say, except how to reach hosts."""
-    values: dict[str, Any] = {f"host {name}": host.groups for name, host in cluster.hosts.items()}
+    hosts = {} if cluster.hosts_from else cluster.hosts  # `source_hosts` guards those of a source
+    values: dict[str, Any] = {f"host {name}": host.groups for name, host in hosts.items()}
     for key, value in loader.settings(cluster).items():
         if isinstance(value, dict):
             values |= {f"{key}.{name}": item for name, item in value.items()}

@@ -33,7 +33,7 @@ def test_warns_that_a_cluster_on_hosts_without_a_receiver_tells_nobody(
     inventory.settings(**settings)
     if "service_backend" in settings:
         inventory.hosts((ROOT / "deploy/clusters/local/hosts.yml").read_text())
-    monkeypatch.setattr(main, "load", lambda _: inventory.load())
+    monkeypatch.setattr(main, "load_changed", lambda *_, **__: inventory.load())
     monkeypatch.setattr(up, "up", lambda *_: SimpleNamespace(to_json=lambda _: {"changes": 0}))
     result = CliRunner().invoke(app, ["cluster", "up", "--json"], catch_exceptions=False)
     assert (result.exit_code, json.loads(result.stdout)) == (0, {"changes": 0})

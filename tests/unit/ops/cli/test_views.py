@@ -120,7 +120,7 @@ def test_status_has_an_address_behind_a_bastion_only_in_json(
     cluster = inventory.load()
     found = Status("test", "4.2.0", (), (), (), (), urls.pages(cluster), ())
     monkeypatch.setattr(host_ssh, "logins", lambda *_: {"h1": ["ssh", "-F", "none", *options, "h1"]})
-    monkeypatch.setattr(main, "load_deployed", lambda _: cluster)
+    monkeypatch.setattr(main, "load_deployed", lambda *_, **__: cluster)
     monkeypatch.setattr(checks, "status_of", lambda *_, **__: found)
     main.show_status()
     output = capsys.readouterr().out

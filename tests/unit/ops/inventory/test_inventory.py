@@ -14,7 +14,15 @@ from pydantic import BaseModel, ValidationError
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.loader import clusters, load
-from clusterkit.ops.inventory.model import AutoConcurrency, Cluster, Host, Ports, QueueSettings, WorkerNode
+from clusterkit.ops.inventory.model import (
+    GROUPS,
+    AutoConcurrency,
+    Cluster,
+    Host,
+    Ports,
+    QueueSettings,
+    WorkerNode,
+)
 from clusterkit.ops.inventory.schema import descriptions
 from clusterkit.runtime.errors import NoClusterError
 
@@ -161,6 +169,13 @@ def test_node_runs_on_all_workers_unless_it_lists_hosts(inventory: Inventory) ->
     assert [name for name, _ in cluster.expected_nodes()] == ["cpu@h1", "cpu@h2", "io@h2"]
     assert [node.name for node in cluster.nodes_on("h1")] == ["cpu"]
     assert [node.name for node in cluster.nodes_on("h2")] == ["cpu", "io"]
+
+
+def test_supports_a_helper_group_below_a_role(inventory: Inventory) -> None:
+    helpers = "{children: {zone_a: {hosts: {h1: }}, zone_b: }}\nzone_b: {hosts: {h3: , h4: }}"
+    hosts = (inventory.directory / "hosts.yml").read_text()
+    inventory.hosts(hosts.replace("brokers: {hosts: {h1: }}", f"brokers: {helpers}"))
+    assert inventory.load().group("brokers") == ("h1", "h3", "h4")
 
 
 def test_supports_child_groups_and_host_ranges(inventory: Inventory) -> None:
@@ -393,7 +408,7 @@ MISTAKES = {
             " prometheus_disk, alerts, rabbitmq_packages, rabbitmq_series,"
             " rabbitmq_settings, rabbitmq_plugins, valkey_settings, accepted_findings,"
             " ignored_advisories, allow_untested,"
-            " drills, celery_settings, extends, min_clusterkit_version"
+            " drills, celery_settings, hosts_from, extends, min_clusterkit_version"
         ),
     ),
     "a reserved name as the app's exchange": (
@@ -1183,7 +1198,7 @@ HOSTS_MISTAKES = {
     ),
     "a group of one's own": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {h1: }}\nzzz: {hosts: {h1: }}"),
-        ["hosts.yml:6: zzz: unknown group. Groups: brokers, results, workers, schedulers, monitors"],
+        [f"hosts.yml:6: zzz: unknown group. List it in the `children` of one of: {', '.join(GROUPS)}"],
     ),
     "an empty group": (
         ("monitors: {hosts: {h1: }}", "monitors:"),

@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr
-from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
+from clusterkit.ops.cli.options import (
+    ROOT,
+    ClusterName,
+    Json,
+    RemoveServer,
+    Yes,
+    load,
+    load_changed,
+    load_deployed,
+)
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -95,6 +104,8 @@ def restore(
     other_release: Annotated[
         bool, typer.Option("--other-release", help="Accept another release than the backup's.")
     ] = False,
+    remove_server: RemoveServer = None,
+    yes: Yes = False,
     password_file: PasswordFile = None,
     as_json: Json = False,
 ) -> None:
@@ -143,7 +154,8 @@ def restore(
             markup=False,
             soft_wrap=True,
         )
-    done = backups.finish_restore(content, load(str(directory)), present, options, stderr)
+    loaded = load_changed(str(directory), remove_server, yes=yes)
+    done = backups.finish_restore(content, loaded, present, options, stderr)
     if as_json:
         print_json(
             {

@@ -84,6 +84,10 @@ class Cluster(Settings):
     """Names of the hosts in each group."""
     hosts: dict[str, Host]
     """Every host by name."""
+    host_variables: dict[str, dict[str, Any]] = Field(default={}, exclude=True, repr=False)
+    """Host -> the variables that are written beside its name."""
+    generated_hosts: Path | None = Field(default=None, exclude=True)
+    """With `hosts_from`, the hosts.yml that was generated in the state directory."""
     skipped: tuple[str, ...] = ()
     """Unreachable hosts that this deployment leaves out. They stay in their groups and in the firewalls."""
     nodes_everywhere: tuple[str, ...] = ()
@@ -157,6 +161,11 @@ class Cluster(Settings):
     def operator_file(self) -> Path:
         """The `ClusterFile` with which commands connect to the cluster. The first deployment writes it."""
         return self.state_dir / "operator.json"
+
+    @property
+    def hosts_file(self) -> Path:
+        """The inventory file that Ansible gets. It also reads the `group_vars` and `host_vars` beside it."""
+        return self.generated_hosts or self.directory / "hosts.yml"
 
     @property
     def shared_file(self) -> Path | None:

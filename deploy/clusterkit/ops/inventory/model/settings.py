@@ -58,6 +58,25 @@ SYSTEM_HOME: Final = Path("/opt/clusterkit")
 UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks", "receivers")
 
 
+class HostSource(Model):
+    """An Ansible inventory, and a host pattern for each role, such as `app`, `app,batch` or `app:&prod`."""
+
+    inventory: str = Field(min_length=1)
+    """A file, folder or script, as for `ansible -i`. Relative to this inventory, or to the project root."""
+    address: str = ""
+    """The host variable with the address for other hosts and clients. By default, the SSH address is used."""
+    brokers: str = "brokers"
+    """The hosts of RabbitMQ."""
+    results: str = "results"
+    """The hosts of the result store."""
+    workers: str = "workers"
+    """The hosts of the worker nodes."""
+    schedulers: str = "schedulers"
+    """The hosts of the scheduler."""
+    monitors: str = "monitors"
+    """The hosts of Flower."""
+
+
 class Settings(Model):
     """The keys of `group_vars/all.yml`."""
 
@@ -376,6 +395,9 @@ class Settings(Model):
     celery_settings: CelerySettings = "no-loss"
     """`no-loss` applies clusterkit's settings. `stock` is for comparison only and loses tasks: it uses
     Celery's defaults, classic queues and no dead-lettering. `stock` requires `drills: true`."""
+
+    hosts_from: HostSource | None = None
+    """Your own Ansible inventory, from which the hosts are read instead of from `hosts.yml`."""
 
     extends: str = ""
     """A file beside the inventory directories to inherit settings from, such as `../shared.yml`. The

@@ -238,7 +238,7 @@ def common_digest(cluster: Cluster) -> str:
     """
     pythons = {
         f"{file.name}: {line.strip()}"
-        for file in cluster.directory.rglob("[!.]*.y*ml")  # not the lock file of an editor
+        for file in cluster.hosts_file.parent.rglob("[!.]*.y*ml")  # not the lock file of an editor
         for line in file.read_text(encoding="utf-8").splitlines()
         if "ansible_python_interpreter" in line
     }

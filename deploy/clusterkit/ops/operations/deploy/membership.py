@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import NO_ANSWER
-from clusterkit.ops.inventory import host_groups, loader, yaml_source
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import existing
-from clusterkit.ops.state.records import deployed
+from clusterkit.ops.state.records import deployed, source_hosts
 from clusterkit.ops.state.records.deployed import Machine, Stamp
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract import pauses
@@ -138,6 +137,7 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> None:
         progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost))
     skipped = record.skipped | {host: Stamp() for host in lost}
     deployed.update(cluster, hosts=_machines(cluster) | later, skipped=skipped)
+    source_hosts.refresh(cluster)
 
 
 def pause_skipped(cluster: Cluster, progress: Progress) -> None:
@@ -192,6 +192,7 @@ def _retire(cluster: Cluster, sets: Mapping[str, Sequence[str]], progress: Progr
         host: dict[str, Any] = {"name": name, "groups": ["retired"]}
         if name not in cluster.hosts:  # its groups' variables may say how to connect
             host["groups"] += known[name].groups
+            host.update(source_hosts.connection(cluster, name, known[name].groups))
             host.update(known[name].login.items(), inventory_dir=str(cluster.directory))
         retired[name] = {"host": host, "sets": services}
     shared.check(cluster)
@@ -223,7 +224,6 @@ def _remarks(cluster: Cluster, host: str, groups: Sequence[Group], *, is_lost: b
 
 
 def _machines(cluster: Cluster) -> dict[str, Machine]:
-    written = host_groups.parse(yaml_source.read(cluster.directory / loader.HOSTS_FILE)).variables
     return {
         name: Machine(
             groups=cluster.hosts[name].groups,
@@ -233,7 +233,7 @@ def _machines(cluster: Cluster) -> dict[str, Machine]:
                 if re.fullmatch(deployed.WORD, str(variables.get(key, "")))
             },
         )
-        for name, variables in written.items()
+        for name, variables in cluster.host_variables.items()
         if name in cluster.hosts
     }
 

@@ -279,7 +279,7 @@ def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
         raise PreflightError(
             f"cannot finish draining {host}: the host is unreachable. Its worker nodes may still be running",
             next_step=f"restore SSH access to {host}, then {_resume_advice(cluster, host)}."
-            " If the host is permanently lost, remove it from hosts.yml",
+            " If the host is permanently lost, remove it from the inventory",
         )
     return services
 

@@ -27,7 +27,7 @@ WORD: Final = r"^\w[\w.:@-]*$"
 _Word = Annotated[str, Field(pattern=WORD)]
 Part = Literal["inventory", "app"]
 #: The host variables that say where a host is. None of them can run a command on the control machine.
-Login = Literal["ansible_host", "ansible_port", "ansible_user"]
+Login = Literal["ansible_host", "ansible_port", "ansible_user", "cluster_address"]
 
 
 class Stamp(Model):
@@ -61,7 +61,7 @@ class Deployed(Model):
 
     versions: dict[Part, Version] = Field(default={})
     hosts: dict[_Word, Machine] = Field(default={})
-    """The hosts of hosts.yml."""
+    """The hosts of the inventory."""
     skipped: dict[_Word, Stamp] = Field(default={})
     """The hosts that were unreachable during a deployment, and have not caught up."""
 

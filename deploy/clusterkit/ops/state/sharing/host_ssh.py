@@ -6,7 +6,6 @@ cached until a setting changes.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import hashlib
 import json
@@ -14,14 +13,14 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import resources
-from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.inventory.loader import HOSTS_FILE
+from clusterkit.ops.inventory import host_source
+from clusterkit.ops.inventory.model import GROUPS
+from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.runtime import __version__
 
 if TYPE_CHECKING:
@@ -33,15 +32,7 @@ if TYPE_CHECKING:
 BOOTSTRAP: Final = "import json,sys;exec(json.loads(sys.stdin.buffer.readline()))"
 _CACHE: Final = "ssh.json"
 _ARGUMENTS: Final = ("ssh_args", "ssh_common_args", "ssh_extra_args")
-_FLAGS: Final = {"port": "-p", "remote_user": "-l", "private_key_file": "-i"}
-#: Options of Ansible's ssh plugin -> their variables, in rising precedence.
-_SETTINGS: Final = {
-    "host": ("ansible_host", "ansible_ssh_host"),
-    "port": ("ansible_port", "ansible_ssh_port"),
-    "remote_user": ("ansible_user", "ansible_ssh_user"),
-    "private_key_file": ("ansible_private_key_file", "ansible_ssh_private_key_file"),
-    **{name: (f"ansible_{name}",) for name in ("ssh_executable", *_ARGUMENTS)},
-}
+_FLAGS: Final = {"port": "-p", "user": "-l", "private_key_file": "-i"}
 #: SSH takes the first value of an option. A shared connection would hang after the host has lost power.
 _FIRST: Final = ("ControlPath=none", "BatchMode=yes", "Compression=no")
 #: A busy host gets almost the 30 s that Ansible gives it, but SSH reports why before `host_link.TIMEOUT`.
@@ -58,8 +49,13 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
     known: dict[str, list[str]] = {}
     with contextlib.suppress(OSError, ValueError, KeyError):
         known = json.loads(path.read_bytes())[key]
-    if missing := [host for host in hosts if host not in known]:
-        known |= {host: _command(*settings) for host, *settings in _query(cluster, missing)}
+    if any(host not in known for host in hosts):
+        with tempfile.TemporaryDirectory() as home:
+            source = HostSource(inventory=str(cluster.hosts_file), **dict.fromkeys(GROUPS, ",".join(hosts)))
+            found = host_source.read(
+                cluster.hosts_file, source, own=resources.ansible_environment(Path(home))
+            )
+        known |= {host: _command(host, variables) for host, variables in found.items()}
         if key and cluster.state_dir.exists():
             path.write_text(json.dumps({key: known}), encoding="utf-8")
     return {host: known[host] for host in hosts}
@@ -87,7 +83,10 @@ def _cache_key(cluster: Cluster) -> str:
 
     Return "" if they cannot be cached, because they use an Ansible lookup or Vault.
     """
-    files = [cluster.directory / HOSTS_FILE, *sorted(cluster.directory.glob("*_vars/**/*"))]
+    files = [
+        cluster.hosts_file,
+        *sorted(cluster.directory.glob("*_vars/**/*")),
+    ]
     texts = {str(path): path.read_text(errors="replace") for path in files if path.is_file()}
     relevant = {path: text for path, text in texts.items() if "ansible_" in text.lower()}
     if any(re.search(r"\b(lookup|query|q)\s*\(|\$ANSIBLE_VAULT", text) for text in relevant.values()):
@@ -96,64 +95,18 @@ def _cache_key(cluster: Cluster) -> str:
     return hashlib.sha256(json.dumps([__version__, relevant, variables]).encode()).hexdigest()
 
 
-def _template() -> str:
-    """Return the Jinja template with which Ansible prints a host's name and connection settings."""
-    values = []
-    for option, variables in _SETTINGS.items():
-        # This lookup also reads the variables, but does not evaluate their templates (ansible-core 2.19).
-        value = f"query('config', '{option}', plugin_type='connection', plugin_name='ssh')[0]"
-        for name in variables:
-            value = f"({name} if '{name}' in hostvars[inventory_hostname].keys() | list else {value})"
-        values.append(value)
-    host = "ansible_connection | default('ssh'), ansible_python_interpreter | default('auto')"
-    return f"settings:{{{{ [inventory_hostname, {host}, [{', '.join(values)}]] | to_json | b64encode }}}}"
-
-
-def _query(cluster: Cluster, hosts: Sequence[str]) -> list[Any]:
-    task = ["--module-name", "ansible.builtin.debug", "--args", json.dumps({"msg": _template()})]
-    adhoc = f"import {resources.__name__} as kit; kit.prepare_for_ansible()"
-    adhoc += "; from ansible.cli.adhoc import main; main()"
-    with tempfile.TemporaryDirectory() as home:
-        done = subprocess.run(
-            [
-                sys.executable,
-                "-P",
-                "-c",
-                adhoc,
-                "-i",
-                cluster.directory,
-                *task,
-                ",".join(hosts),
-            ],
-            env={**os.environ, **resources.ansible_environment(Path(home))},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    decoded = [
-        json.loads(base64.b64decode(encoded)) for encoded in re.findall(r"settings:([\w+/=]+)", done.stdout)
-    ]
-    if {item[0] for item in decoded} != set(hosts):
-        raise InventoryError(
-            f"Ansible cannot evaluate the SSH settings of {', '.join(hosts)} in {cluster.directory}:",
-            [line for line in (done.stderr + done.stdout).splitlines() if line and "settings:" not in line],
-            next_step="correct the inventory's ansible_* variables",
-        )
-    return decoded
-
-
-def _command(connection: str, python: str, values: list[Any]) -> list[str]:
+def _command(host: str, variables: dict[str, Any]) -> list[str]:
+    settings = {name.removeprefix("ansible_"): value for name, value in variables.items()}
+    python = settings.get("python_interpreter", "auto")
     run = f"{'python3' if python.startswith('auto') else python} -I -S -c {shlex.quote(BOOTSTRAP)} /"
     shell = ["/bin/sh", "-c", f'test "$(id -u)" = 0 && exec {run}; exec sudo -n {run}']
-    if connection.rpartition(".")[2] == "local":
+    if settings.get("connection", "").rpartition(".")[2] == "local":
         return shell
-    settings = dict(zip(_SETTINGS, values, strict=True))
     return [
-        settings["ssh_executable"],
+        settings.get("ssh_executable", "ssh"),
         *(f"-o{option}" for option in _FIRST),
-        *(word for name, flag in _FLAGS.items() if settings[name] for word in (flag, str(settings[name]))),
-        *(word for name in _ARGUMENTS for word in shlex.split(settings[name] or "") if word != "-C"),
+        *(word for name, flag in _FLAGS.items() if name in settings for word in (flag, settings[name])),
+        *(word for name in _ARGUMENTS for word in shlex.split(settings.get(name, "")) if word != "-C"),
         *(f"-o{option}" for option in _LAST),
-        *("-T", "--", settings["host"], shlex.join(shell)),
+        *("-T", "--", settings.get("host", host), shlex.join(shell)),
     ]

@@ -430,7 +430,9 @@ def _audit_upload(cluster: Cluster) -> Callable[[Link], None]:
 def _quorum(cluster: Cluster) -> Quorum:
     """Return the cluster's SSH sessions, reusing open ones, so that `pull` and `locked` share one login."""
     known = _quorums.get(cluster.state_dir)
-    if known and (cluster.state_dir in _held or (known.voters, tuple(known.links)) == members(cluster)):
+    # With `hosts_from`, another file means that a host's address or key may have changed.
+    sessions = known and ((known.voters, tuple(known.links)), known.cluster.generated_hosts)
+    if known and (cluster.state_dir in _held or sessions == (members(cluster), cluster.generated_hosts)):
         return known
     if known:
         known.close()

@@ -1,0 +1,127 @@
+"""Read hosts and their connection variables with Ansible, as for the inventory that `hosts_from` names."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.common import durable, resources
+from clusterkit.ops.common.errors import InventoryError
+from clusterkit.ops.inventory.model import GROUPS
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model.settings import HostSource
+
+#: Host name -> its connection variables, and its roles as `groups`.
+Hosts = dict[str, dict[str, Any]]
+#: Seconds that a source may take if the command cannot do without it.
+TIMEOUT: Final = 120
+#: In the state directory: the deployed `Hosts`, as the source last described them.
+SAVED: Final = "hosts.json"
+#: The lines of Ansible's output that are shown. Others quote the source's files, which may have secrets.
+_CAUSE: Final = re.compile(r"^\[(?:ERROR\]: |WARNING\]: (?=.*'(?:script|auto)' plugin))(.*)", re.MULTILINE)
+#: By the inventory's directory: what the source has returned to this command.
+answers: dict[Path, Hosts | InventoryError] = {}
+#: The inventories whose hosts this command takes from the source, because it may add and remove hosts.
+following: set[Path] = set()
+
+
+def ask(source: HostSource, directory: Path, root: Path, timeout: float = TIMEOUT) -> Hosts:
+    """Return the hosts of ``source`` for the inventory ``directory``. A command `read`s them only once."""
+    if directory not in answers:
+        written = Path(source.inventory).expanduser()
+        near, far = (Path(os.path.normpath(base / written)) for base in (directory, root))
+        try:
+            answers[directory] = read(near if near.exists() else far, source, timeout=timeout)
+        except InventoryError as error:
+            answers[directory] = error
+    if isinstance(answer := answers[directory], InventoryError):
+        raise answer
+    return answer
+
+
+def read(
+    path: Path, source: HostSource, *, own: dict[str, str] | None = None, timeout: float = TIMEOUT
+) -> Hosts:
+    """Read the inventory ``path`` with Ansible. ``own`` is the environment for clusterkit's own Ansible.
+
+    Without it, the Ansible on the PATH runs, which has the libraries of the team's cloud plugins.
+
+    Raises:
+        InventoryError: any part of the inventory is unreadable, or it takes more than ``timeout`` seconds.
+    """
+    folders = [folder for folder in (path, *path.parents) if folder.is_dir()]
+    trusted = (folder for folder in folders if not folder.stat().st_mode & stat.S_IWOTH)  # as Ansible does
+    project = next((folder for folder in trusted if (folder / "ansible.cfg").exists()), folders[0])
+    command = Path(shutil.which("ansible-inventory") or os.devnull).read_text(errors="replace")
+    python = not own and re.match(r"#! ?(/\S+/python[\d.]*)\s", command)
+    patterns = {group: pattern for group in GROUPS if (pattern := getattr(source, group))}
+    with tempfile.NamedTemporaryFile("r") as output, tempfile.TemporaryFile("w+", errors="replace") as log:
+        request = json.dumps([output.name, patterns, source.address, str(path), not own])
+        process = subprocess.Popen(
+            [python[1] if python else sys.executable, resources.KIT / "ansible/bin/read-inventory", request],
+            cwd=folders[0] if own else project,
+            env=os.environ | (own or {}),
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+        try:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(timeout)
+        finally:
+            if is_hung := process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+        log.seek(0)
+        printed, answer = log.read(), output.read()
+    causes = [f"no answer within {timeout:g} s"] if is_hung else _CAUSE.findall(printed)
+    # Ansible does not evaluate such text if it comes from a cloud's tags, but would in the file of `write`.
+    if has_template := not own and re.search(r'"([^"]+)": "(?:[^"\\]|\\.)*?(\{[{%#]|#jinja2)', answer):
+        causes = [f"a host's {has_template[1]} has a template that Ansible does not trust"]
+    if process.wait() or has_template:
+        details = f"cd {shlex.quote(str(project))} && ansible-inventory --graph -i {shlex.quote(str(path))}"
+        raise InventoryError(
+            f"cannot read the hosts from {path}:", causes, next_step=f"for details: {details}"
+        )
+    for name in dict.fromkeys(re.findall(r"host pattern, ignoring: (\S+)", printed)):
+        sys.stderr.write(f"warning {path} has no group or host {name}\n")
+    return dict(json.loads(answer))
+
+
+def saved(state_dir: Path) -> Hosts:
+    """Return the deployed hosts as this machine last saw them, or {}."""
+    return dict(json.loads((state_dir / SAVED).read_bytes())) if (state_dir / SAVED).exists() else {}
+
+
+def write(hosts: Hosts, state_dir: Path) -> Path:
+    """Write ``hosts`` as a hosts.yml. Its path depends on its content, so no other command replaces it."""
+    groups: dict[str, Any] = {group: {"hosts": {}} for group in GROUPS}
+    for name, host in sorted(hosts.items()):
+        for group in host["groups"]:
+            groups[group]["hosts"][name] = {key: value for key, value in host.items() if key != "groups"}
+    content = json.dumps(groups, indent=1, ensure_ascii=False).encode()
+    path = state_dir / "hosts" / hashlib.sha256(content).hexdigest()[:16] / "hosts.yml"
+    if not path.exists():
+        for folder in (state_dir, path.parent):
+            durable.make_directory(folder, 0o700)
+        store(path, content)
+    return path
+
+
+def store(path: Path, content: bytes) -> None:
+    """Replace the private file ``path``. Commands that hold no lock may do so at the same time."""
+    durable.write(own := path.with_suffix(f".{os.getpid()}"), content)
+    own.replace(path)

@@ -1,0 +1,387 @@
+"""`hosts_from`: reading a team's inventory with the real Ansible, also if it returns too little."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+import pytest
+import yaml
+
+from clusterkit.ops.cli import options
+from clusterkit.ops.common.errors import InventoryError, PreflightError
+from clusterkit.ops.inventory import host_source, loader
+from clusterkit.ops.operations.deploy import membership
+from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.remote import reachability
+from clusterkit.ops.state import lock
+from clusterkit.ops.state.clone import Clone
+from clusterkit.ops.state.credentials.vault import Vault
+from clusterkit.ops.state.records import deployed, source_hosts
+from clusterkit.ops.state.sharing import host_ssh
+from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+from tests.support.harness import ROOT, eventually
+from tests.unit.ops.conftest import SETTINGS, Inventory
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Before the fixture `state_hosts` replaces it.
+SSH_COMMANDS = host_ssh.commands
+ROLES = {"brokers": "mq", "results": "kv", "workers": "app", "schedulers": "ops", "monitors": "ops"}
+GROUPS = {"mq": ["b1", "b2", "b3"], "kv": ["r1"], "app": ["w1", "w2"], "ops": ["m1", "m2"]}
+SECRET = "s3cret-of-the-team"
+
+
+@dataclass
+class Team:
+    """An operator's clone, with the team's Ansible project in `infra`."""
+
+    inventory: Inventory
+    patch: pytest.MonkeyPatch
+
+    def write(self, name: str, text: str) -> None:
+        path = self.inventory.root / "infra" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o755 if text.startswith("#!") else 0o644)
+
+    def use(self, source: str, more: str = "", **keys: str) -> None:
+        (self.inventory.directory / "hosts.yml").unlink(missing_ok=True)
+        key = {"hosts_from": {"inventory": f"infra/{source}", **ROLES, **keys}}
+        self.inventory.write(SETTINGS + more + yaml.safe_dump(key))
+
+    def returns(self, addresses: dict[str, Any] | None = None, **changed: list[str]) -> None:
+        """Write a script that returns `GROUPS`, with ``changed`` groups, and counts its runs."""
+        groups = GROUPS | changed
+        hosts = {
+            name: {"ansible_host": (addresses or {}).get(name, f"{name}.example"), "ansible_ssh_args": "-4"}
+            for names in groups.values()
+            for name in names
+        }
+        self.runs(f"echo '{json.dumps(groups | {'_meta': {'hostvars': hosts}})}'")
+
+    def runs(self, line: str) -> None:
+        self.write("cloud.sh", f"#!/bin/sh\nTOKEN={SECRET}\necho >>runs\n{line}\n")
+
+    @property
+    def count(self) -> int:
+        return len((self.inventory.root / "infra/runs").read_text())
+
+    def command(self) -> None:
+        """Forget what a process remembers."""
+        self.patch.setattr(options, "ROOT", self.inventory.root)
+        self.patch.setattr(options, "loaded", [])
+        self.patch.setattr(host_source, "answers", {})
+        self.patch.setattr(host_source, "following", set())
+        self.patch.setattr(reachability, "register", lambda _: None)
+
+    def daily(self) -> Cluster:
+        self.command()
+        return options.load("test")
+
+    def up(self, *removable: str, yes: bool = False) -> Cluster:
+        """Load the cluster as `cluster up` does, and record its hosts."""
+        self.command()
+        cluster = options.load_changed("test", list(removable), yes=yes)
+        with lock.cluster_lock(cluster):
+            clone = Clone(cluster)
+            clone.check_inventory()
+            clone.record()
+            deployed.update(cluster, hosts=membership._machines(cluster))
+            source_hosts.refresh(cluster)
+        return cluster
+
+    def clone(self) -> Team:
+        root = self.inventory.root.with_name(f"{self.inventory.root.name}-ben")
+        shutil.copytree(self.inventory.root, root, ignore=shutil.ignore_patterns(".cluster"))
+        return Team(Inventory(root), self.patch)
+
+
+@pytest.fixture
+def team(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Team:
+    """A clone that has not deployed. To try another Ansible, put its folder in TEST_ANSIBLE_BIN."""
+    folder = os.environ.get("TEST_ANSIBLE_BIN", Path(sys.executable).parent)
+    monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
+    monkeypatch.setenv("ANSIBLE_HOME", str(inventory.root / "ansible-home"))
+    team = Team(inventory, monkeypatch)
+    team.use("cloud.sh")
+    team.returns()
+    team.command()
+    return team
+
+
+@pytest.fixture
+def ann(team: Team) -> Team:
+    """A clone that has deployed `GROUPS`."""
+    team.up()
+    return team
+
+
+def test_follows_the_guide_from_an_ini_file(team: Team) -> None:
+    guide = (ROOT / "docs/howto/hosts.md").read_text().partition("## Use your own Ansible inventory")[2]
+    ini, key = re.findall(r"```(?:ini|yaml)\n(.*?)```", guide, re.DOTALL)[:2]
+    team.write("production.ini", ini)
+    team.inventory.write(SETTINGS + key)
+    cluster = team.inventory.load()
+    assert cluster.group("brokers") == cluster.group("results") == ("mq1", "mq2", "mq3")
+    assert cluster.group("workers") == ("app1", "app2", "batch1")
+    assert "db1" not in cluster.hosts
+    assert loader.clusters(team.inventory.root) == ["test"]
+
+
+def test_renders_connection_variables_and_reads_nothing_else(team: Team) -> None:
+    vault = Vault(typed="theirs")
+    sealed = {text: json.dumps(vault.encrypt(text.encode()).decode()) for text in ("2222", SECRET)}
+    team.write("password", "theirs")
+    team.write(
+        "ansible.cfg",
+        "[defaults]\nremote_user = deploy\nprivate_key_file = keys/id\nvault_password_file = password\n"
+        "[ssh_connection]\nssh_args = -F ssh.cfg\n",
+    )
+    team.write("prod/a.yml", "mq: {children: {zone: {hosts: {h1: {n: 1}}}}}\nbastions: {hosts: {jump: }}")
+    team.write("ssh.cfg", "")
+    team.write("prod/b.ini", "[web]\nwww\n")
+    team.write("prod/host_vars/jump.yml", "ansible_host: 192.0.2.9")
+    team.write("prod/host_vars/www.yml", "ansible_host: '{{ undefined }}'")
+    team.write("prod/group_vars/all/vault.yml", vault.encrypt(f"token: {SECRET}".encode()).decode())
+    team.write(
+        "prod/group_vars/mq.yml",
+        "ansible_host: '10.0.0.{{ n }}'\nprivate: '172.16.0.{{ n }}'\n"
+        "ansible_ssh_common_args: '-J {{ hostvars[groups.bastions[0]].ansible_host }}'\n"
+        f"ansible_port: !vault {sealed['2222']}\nansible_become_password: !vault {sealed[SECRET]}\n"
+        "ansible_become_user: app\nbroken: '{{ unclosed'\ncluster_address: theirs\nlog_level: DEBUG\n",
+    )
+    team.use("prod", address="private", **dict.fromkeys(ROLES, "mq"))
+    cluster, infra = team.inventory.load(), team.inventory.root / "infra"
+    assert (cluster.hosts["h1"].address, cluster.log_level) == ("172.16.0.1", "INFO")
+    login = " ".join(SSH_COMMANDS(cluster, ["h1"])["h1"])
+    assert f"-p 2222 -l deploy -i {infra}/keys/id -F {infra}/ssh.cfg -J 192.0.2.9 " in login
+    assert " -- 10.0.0.1 " in login
+    saved = "".join(path.read_text() for path in cluster.state_dir.rglob("*") if path.is_file())
+    assert not re.search(f"{SECRET}|become|theirs|www", saved)
+
+
+def test_refuses_to_save_a_vaulted_token_in_a_proxy_command(team: Team) -> None:
+    team.write("password", "theirs")
+    team.write("ansible.cfg", "[defaults]\nvault_password_file = password\n")
+    team.write("group_vars/all.yml", Vault(typed="theirs").encrypt(f"token: {SECRET}".encode()).decode())
+    team.write("host_vars/w1.yml", "ansible_ssh_common_args: -o 'ProxyCommand=tunnel {{ token }} %h'")
+    (problem,) = team.inventory.problems
+    assert problem.startswith("ansible_ssh_common_args of w1 has a vaulted ProxyCommand")
+
+
+def test_runs_a_plugin_from_the_teams_collections(team: Team) -> None:
+    team.write("ansible.cfg", "[defaults]\ncollections_path = vendor\n")
+    team.write(
+        "vendor/ansible_collections/acme/cloud/plugins/inventory/vms.py",
+        "from ansible.plugins.inventory import BaseInventoryPlugin\n"
+        "class InventoryModule(BaseInventoryPlugin):\n"
+        "    def parse(self, inventory, *_, **__):\n"
+        "        inventory.add_host('vm1', inventory.add_group('celery'))\n",
+    )
+    team.write("inventories/vms.yml", "plugin: acme.cloud.vms")
+    team.use("inventories/vms.yml", **dict.fromkeys(ROLES, "celery"))
+    assert list(team.inventory.load().hosts) == ["vm1"]
+
+
+def test_refuses_a_folder_with_an_unreadable_part_and_quotes_none_of_it(team: Team) -> None:
+    team.write("prod/good.ini", "[mq]\nh1\n")
+    team.write("prod/bad.ini", f"[mq]\nh2 {SECRET}\n")
+    team.use("prod", **dict.fromkeys(ROLES, "mq"))
+    assert re.fullmatch(r"Completely failed to parse .*bad\.ini", "\n".join(team.inventory.problems))
+
+
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("{{ nothing }}", "cannot evaluate ansible_host of w1: 'nothing' is undefined"),
+        (
+            {"__ansible_unsafe": "{{ 6 * 7 }}"},
+            "a host's ansible_host has a template that Ansible does not trust",
+        ),
+    ],
+)
+def test_refuses_an_address_that_does_not_render(team: Team, address: Any, problem: str) -> None:
+    team.returns({"w1": address})
+    assert team.inventory.problems == [problem]
+
+
+def test_names_a_misspelt_group_and_its_key(team: Team, capsys: pytest.CaptureFixture[str]) -> None:
+    team.use("cloud.sh", workers="ap")
+    (problem,) = team.inventory.problems
+    assert re.fullmatch(r"group_vars/all.yml:\d+: hosts_from.workers: the group has no hosts", problem)
+    assert "has no group or host ap\n" in capsys.readouterr().err
+
+
+def test_refuses_files_and_variables_that_the_source_replaces(team: Team) -> None:
+    team.use("cloud.sh", "ansible_user: admin\n")
+    team.inventory.hosts("")
+    team.inventory.write("ansible_port: 2", "host_vars/w1.yml")
+    assert [re.sub(":[: 0-9]+", " ", problem)[:45] for problem in team.inventory.problems] == [
+        "group_vars/all.yml ansible_user has no effect",
+        "host_vars/w1.yml has no effect with `hosts_fr",
+        "hosts.yml is replaced by `hosts_from` delete ",
+    ]
+
+
+@pytest.mark.long
+def test_ends_a_source_that_hangs(team: Team) -> None:
+    cluster = team.inventory.load()
+    assert cluster.hosts_from
+    team.runs("echo $$ >pid; exec sleep 1000")
+    with pytest.raises(InventoryError, match="no answer within 5 s"):
+        host_source.read(cluster.root / "infra/cloud.sh", cluster.hosts_from, timeout=5)
+    pids = [int(path.read_text()) for path in cluster.root.glob("infra/pid")]
+    eventually(lambda: all(_has_ended(pid) for pid in pids), what="the script has ended")
+
+
+def _has_ended(pid: int) -> bool:
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_other_commands_use_the_deployed_hosts_and_do_not_run_the_source(
+    ann: Team, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = ann.daily().hosts
+    ann.runs("exit 1")
+    assert (ann.daily().hosts, ann.count, capsys.readouterr().err) == (before, 1, "")
+    with pytest.raises(InventoryError, match="non-zero exit code 1") as caught:
+        ann.up(yes=True)
+    assert SECRET not in str(caught.value)
+    cluster = ann.daily()
+    Clone(cluster).check_inventory()  # as a release or a rollback does
+    assert (cluster.hosts, ann.count) == (before, 2)
+    assert re.match("warning using the deployed hosts .* it failed: .*exit code 1", capsys.readouterr().err)
+    ann.returns()
+    ann.up()
+    ann.daily()
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("groups", "option"),
+    [
+        ({"mq": ["b1"]}, "add --remove-server b2 --remove-server b3;"),
+        pytest.param({"mq": ["b1", "b2"]}, "add --remove-server b3;", marks=pytest.mark.long),
+        ({"kv": ["r2"]}, "add --remove-server r1;"),
+        pytest.param({group: [] for group in GROUPS}, "--remove-server r1", marks=pytest.mark.long),
+    ],
+)
+def test_refuses_a_vanished_server_even_with_yes(ann: Team, groups: dict[str, Any], option: str) -> None:
+    before = ann.daily().hosts
+    ann.returns(**groups)
+    with pytest.raises(PreflightError, match="has lost deployed servers") as caught:
+        ann.up(yes=True)
+    assert option in caught.value.next_step
+    assert ann.daily().hosts == before
+
+
+def test_replaces_a_broker_that_the_operator_names(ann: Team) -> None:
+    ann.returns(mq=["b1", "b2", "b4"])
+    assert ann.up("b3").group("brokers") == ann.daily().group("brokers") == ("b1", "b2", "b4")
+
+
+@pytest.mark.parametrize(
+    ("changes", "shown"),
+    [
+        ({"app": ["w1"]}, "remove w2 from workers"),
+        pytest.param({"ops": ["m1"]}, "remove m2 from schedulers, monitors", marks=pytest.mark.long),
+        ({"addresses": {"b1": "192.0.2.7"}}, "change ansible_host of b1 from b1.example to 192.0.2.7"),
+    ],
+)
+def test_another_loss_is_shown_and_needs_a_confirmation(
+    ann: Team, capsys: pytest.CaptureFixture[str], changes: dict[str, Any], shown: str
+) -> None:
+    before = ann.daily().hosts
+    ann.returns(**changes)
+    with pytest.raises(BadInputError, match="nothing was changed"):
+        ann.up()
+    assert f"\n  {shown}\n" in capsys.readouterr().err
+    assert ann.daily().hosts == before
+    assert f"would {shown}" in capsys.readouterr().err
+    after = ann.up(yes=True).hosts
+    assert ann.daily().hosts == after != before
+
+
+def test_takes_the_lock_at_the_new_address_of_a_broker(ann: Team) -> None:
+    commands, used = host_ssh.commands, []
+
+    def recorded(cluster: Cluster, hosts: list[str]) -> dict[str, list[str]]:
+        used.append(cluster.hosts["b1"].address)
+        return commands(cluster, hosts)
+
+    ann.patch.setattr(host_ssh, "commands", recorded)
+    ann.returns({"b1": "192.0.2.7"})
+    ann.up(yes=True)
+    assert used[-1:] == ["192.0.2.7"]
+
+
+@pytest.mark.long
+def test_asks_at_a_terminal(ann: Team) -> None:
+    ann.returns(app=["w1"])
+    master, terminal = os.openpty()
+    with open(master, "w") as keyboard, open(terminal) as stdin:  # noqa: PTH123 - descriptors
+        ann.patch.setattr(sys, "stdin", stdin)
+        print("n\ny", file=keyboard, flush=True)
+        with pytest.raises(InterruptedByUserError):
+            ann.up()
+        assert ann.up().group("workers") == ("w1",)
+
+
+def test_adds_a_host_without_asking_and_other_clones_follow(ann: Team) -> None:
+    ben = ann.clone()
+    assert ben.daily().hosts == ann.daily().hosts
+    for team in (ann, ben):
+        team.returns(app=["w1", "w2", "w3"])
+    assert "w3" not in ben.daily().hosts
+    ann.inventory.write(
+        (ann.inventory.directory / "group_vars/all.yml").read_text().replace("[cpu]", "[cpu], hosts: [w3]")
+    )
+    ann.up()
+    assert "w3" in ben.daily().hosts
+
+
+def test_a_fresh_clone_cannot_remove_a_host_that_it_has_never_seen(ann: Team) -> None:
+    ann.returns(app=["w1"])
+    ben = ann.clone()
+    with pytest.raises(PreflightError, match="remove w2 from workers"):
+        Clone(ben.daily(), force=True).check_inventory()
+    with pytest.raises(BadInputError):
+        ben.up()
+    assert source_hosts.connection(ben.daily(), "w2", ["workers"]) == {"ansible_ssh_args": "-4"}
+    assert ben.up(yes=True).group("workers") == ("w1",)
+    Clone(ann.daily()).check_inventory()
+
+
+def test_the_hosts_record_cannot_give_a_host_another_role(ann: Team) -> None:
+    cluster = ann.daily()
+    with lock.cluster_lock(cluster):
+        hosts = deployed.load(cluster).hosts
+        deployed.update(
+            cluster, hosts=hosts | {"b1": hosts["b1"].model_copy(update={"groups": ("brokers", "workers")})}
+        )
+    assert "b1" not in ann.daily().group("workers")
+
+
+@pytest.mark.long
+def test_a_backups_source_is_found_from_the_restored_inventory(team: Team) -> None:
+    team.use("cloud.sh", inventory="../../../infra/cloud.sh")
+    files = backup._files(team.inventory.directory)
+    shutil.rmtree(team.inventory.directory)
+    saved = backup.Backup("test", datetime.now(UTC), files, {}, {}, ())
+    assert backup.load_cluster(saved, team.inventory.root, team.inventory.directory).group("workers") == (
+        "w1",
+        "w2",
+    )
