@@ -239,8 +239,12 @@ def django(source: str = "", settings: str = "") -> dict[str, str]:
 
 
 def hook_case(variant: str, files: dict[str, str], **keys: Any) -> Case:
-    keys = {"finding": "no-migration-hook", "run": installed, "settings": {"result_backend": "app"}} | keys
-    return Case("migration_advice", "hooks", files=files, variant=variant, **keys)
+    defaults: dict[str, Any] = {
+        "finding": "no-migration-hook",
+        "run": installed,
+        "settings": {"result_backend": "app"},
+    }
+    return Case("migration_advice", "hooks", files=files, variant=variant, **defaults | keys)
 
 
 def missing_case(variant: str, key: str, files: dict[str, str], **keys: Any) -> Case:
