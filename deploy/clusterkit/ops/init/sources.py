@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build.declared.search import DEVELOPMENT, PRODUCTION
+from clusterkit.ops.build.declared.services import REPLACED
 from clusterkit.ops.init.translate import Translation, translate, unread
-from clusterkit.ops.inventory.env_files import UNKNOWN
+from clusterkit.ops.inventory.env_files import SWITCH, UNKNOWN, is_passed, looks_secret
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -94,8 +95,10 @@ def _production(root: Path, services: list[Service], development: list[Service],
                 is_known and (PRODUCTION.search(file) or (name, variable) not in shared)
             ):
                 variables[name] = variable
+            elif PRODUCTION.search(file) or _is_secret(name, variable.value):
+                required[name] = None
             else:
-                (required if PRODUCTION.search(file) else omitted.setdefault(file, {}))[name] = None
+                omitted.setdefault(file, {})[name] = None
         commands = [command._replace(options=dict(command.options)) for command in service.commands]
         for command in (command for command in commands if command.options.get("pool") == "solo"):
             file = command.place.partition(":")[0]
@@ -103,10 +106,17 @@ def _production(root: Path, services: list[Service], development: list[Service],
                 omitted.setdefault(command.place, {})[f"--pool {command.options.pop('pool')}"] = None
         cleaned.append(replace(service, variables=variables, env_files=env_files, commands=commands))
     production = translate(cleaned, app)
+    production.unset = [name for names in omitted.values() for name in names if not name.startswith("-")]
     production.omitted += [
         f"{place}: {', '.join(names)}, which may be meant for development" for place, names in omitted.items()
     ]
     if missing := [name for name in required if name not in production.secrets]:
         production.common_secrets += missing
-        production.omitted.append(f"the values of {', '.join(missing)}: write them to its secrets.yml")
+        production.omitted.append(f"the values of {', '.join(missing)}; write them to its secrets.yml")
     return production
+
+
+def _is_secret(name: str, value: str) -> bool:
+    """Return whether production needs its own value. Without one, the app may use a public default."""
+    is_used = is_passed(name) and not REPLACED.search(name)
+    return is_used and looks_secret(name, value) and not SWITCH.fullmatch(value)

@@ -78,6 +78,8 @@ class Translation:
     """Each migration command of any service -> its place."""
     is_borrowed: bool = False
     """Whether the keys are for production, but come from a file that may be for development."""
+    unset: list[str] = field(default_factory=list)
+    """The variables that production does not get, because their values may be meant for development."""
     taken: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
 

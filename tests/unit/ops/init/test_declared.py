@@ -98,7 +98,8 @@ def test_the_inventory_follows_the_compose_project(shop: Path, name: str) -> Non
         "PARTNER_ID": "hidden-3",
         "SIZE": "8",
     }
-    assert not app_environment.load(loader.load("production", shop)).of("worker-jobs")
+    assert not loader.load("production", shop).environment
+    assert not (shop / "deploy/clusters/production/secrets.yml").exists()
 
 
 def test_names_each_source_and_neither_prints_nor_commits_a_secret(shop: Path) -> None:
@@ -488,7 +489,8 @@ def test_each_node_gets_only_the_variables_of_its_service(tmp_path: Path, name: 
     assert found.declared.omitted[0].startswith("compose.yaml:3: KEY, only for the node b; ")
     assert not run(["git", "ls-files", "-o", "--exclude-standard", "deploy/**/secrets.yml"], "", tmp_path)
     assert not any("hidden" in file.read_text() for file in tmp_path.rglob("all.yml"))
-    assert not app_environment.load(loader.load("production", tmp_path)).of("worker-b")
+    with pytest.raises(PreflightError, match="TOKEN"):
+        app_environment.load(loader.load("production", tmp_path))
 
 
 def test_names_the_secrets_that_a_new_clone_cannot_get_again(shop: Path) -> None:

@@ -18,7 +18,7 @@ from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP
 
-DEVELOPMENT = "command: celery -A shop worker -P solo, environment: {DEBUG: 1, KEY: for-developers}"
+DEVELOPMENT = "command: celery -A shop worker -P solo, environment: {DEBUG: 1, SITE: for-developers}"
 PRODUCTION = "command: celery -A shop worker -c 8, environment: {MODE: live}"
 MANAGE = 'import django\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.local")'
 POSTGRES = 'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
@@ -63,14 +63,17 @@ def worker(root: Path, name: str) -> tuple[str, object, object]:
 def test_each_cluster_follows_its_own_file(tmp_path: Path, files: dict[str, str]) -> None:
     init(tmp_path, files)
     for name in ("local", "compose"):
-        assert worker(tmp_path, name)[::2] == ("solo", {"DEBUG": "1", "KEY": "for-developers"})
+        assert worker(tmp_path, name)[::2] == ("solo", {"DEBUG": "1", "SITE": "for-developers"})
     assert worker(tmp_path, "production") == ("prefork", 8, {"MODE": "live"})
 
 
 @pytest.mark.parametrize("name", ["compose.override.yml", "compose.dev.yml"])
 def test_production_gets_the_nodes_without_the_development_overlay(tmp_path: Path, name: str) -> None:
     init(tmp_path, {"compose.yml": compose(PRODUCTION), name: compose(DEVELOPMENT, image="")})
-    assert worker(tmp_path, "local")[::2] == ("solo", {"DEBUG": "1", "KEY": "for-developers", "MODE": "live"})
+    assert worker(tmp_path, "local")[::2] == (
+        "solo",
+        {"DEBUG": "1", "SITE": "for-developers", "MODE": "live"},
+    )
     assert worker(tmp_path, "production") == ("prefork", 8, {})
 
 
@@ -79,7 +82,18 @@ def test_production_says_what_it_does_not_inherit(tmp_path: Path, overlay: dict[
     omitted = init(tmp_path, {"compose.yml": compose(DEVELOPMENT), **overlay})["omitted"]
     assert worker(tmp_path, "production")[::2] == ("prefork", {})
     assert "production: compose.yml:1: --pool solo, which may be meant for development" in omitted
-    assert any(line.startswith("production: compose.yml: DEBUG, KEY, which") for line in omitted)
+    assert any(line.startswith("production: compose.yml: DEBUG, SITE, which") for line in omitted)
+
+
+@pytest.mark.parametrize("overlay", [{}, {"compose.prod.yml": compose("restart: always", image="")}])
+def test_production_is_refused_without_its_own_secrets(tmp_path: Path, overlay: dict[str, str]) -> None:
+    keys = "command: celery -A shop worker, env_file: .env, environment: {SECRET_KEY: dev, DEBUG: 1}"
+    dotenv = "DATABASE_URL=postgres://a:b@db/c\nCELERY_BROKER_URL=amqp://a:b@mq\nSENTRY_DSN=\nUSE_AUTH=no"
+    init(tmp_path, {"compose.yml": compose(keys), ".env": dotenv, **overlay})
+    assert set(loader.load("production", tmp_path).secrets) == {"SECRET_KEY", "DATABASE_URL"}
+    with pytest.raises(PreflightError, match="SECRET_KEY"):
+        worker(tmp_path, "production")
+    assert "USE_AUTH, DEBUG" in (tmp_path / "deploy/clusters/production/group_vars/all.yml").read_text()
 
 
 def test_production_takes_nothing_from_this_machines_dotenv(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ _OF_THE_IMAGE: Final = re.compile(
     r"(PYTHON|PIP|UV_|POETRY_|LC_|LANG(UAGE)?$|DEBIAN_|VIRTUAL_ENV).*|PATH|HOME|USER"
 )
 #: Names of the settings that the cluster replaces.
-_REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
+REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
 #: Keys of a Compose service that do not change how tasks run, or whose job the cluster does by itself.
 _COVERED: Final = re.compile(
     r"(build\.)?x-.*|depends_on|restart|init|tty|stdin_open|expose|pull_policy|build\.(cache_.*|tags|labels)"
@@ -90,7 +90,7 @@ class Project:
 
     def host_in(self, setting: str) -> str:
         """Return the Compose-only host that ``setting`` (`NAME=value`, or a line of code) names, or ""."""
-        if _REPLACED.search(setting.partition("://")[0]):
+        if REPLACED.search(setting.partition("://")[0]):
             return ""
         patterns = (
             r"(?://|@)([\w.-]+)(?=[:/?,;\"']|$)",
