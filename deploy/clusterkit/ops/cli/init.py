@@ -36,6 +36,15 @@ def init(
             " has `prod`, the files are for `production`; otherwise for `local` and `compose`.",
         ),
     ] = None,
+    production: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="FILE",
+            exists=True,
+            dir_okay=False,
+            help="Like --from, for `production`, whatever the name.",
+        ),
+    ] = None,
     package: Annotated[
         str, typer.Option(metavar="NAME==VERSION", help="Install the app from PyPI. Needs --app.")
     ] = "",
@@ -55,14 +64,18 @@ def init(
       clusterkit init
       clusterkit init ../shop --app shop.worker:app
       clusterkit init --from compose.yml --from compose.jobs.yml
+      clusterkit init --production stack.yml
       clusterkit init --package pretix==2026.8.0 --app pretix.celery_app
       clusterkit init --github
       clusterkit init --existing-servers production
     """
     from clusterkit.ops.init import scaffold
+    from clusterkit.ops.init.sources import Named
 
     root = directory.resolve()
-    chosen = tuple(path.parent.resolve() / path.name for path in named or ())
+    chosen = Named(
+        *([path.parent.resolve() / path.name for path in each or ()] for each in (named, production))
+    )
     done = scaffold.init(root, app, github=github, existing=existing_servers, package=package, named=chosen)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     details: dict[str, str | list[str]] = {}

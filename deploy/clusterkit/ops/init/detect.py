@@ -28,7 +28,7 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.rules import every
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
 _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftest)\.py")
 _SAMPLES: Final = re.compile(r"docs?|examples?")
@@ -106,7 +106,7 @@ class Detected:
         return [*nodes, extra] if remaining else nodes
 
 
-def detect(root: Path, app: str = "", named: Sequence[Path] = ()) -> Detected:
+def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Detected:
     """Inspect the repository ``root``. ``app`` is the Celery app's name, if the user has given it.
 
     ``named`` are the Compose files, or the Procfile, that the user has chosen.
@@ -122,7 +122,7 @@ def detect(root: Path, app: str = "", named: Sequence[Path] = ()) -> Detected:
     )
     modules = {path: tree for path in files if (tree := _parse(path))}
     services = Project(root)
-    declared, production = sources.translate_both(services, app, named)
+    declared, production = sources.translate_both(services, app, named or sources.Named())
     worker = declared.worker
     if declared.app:
         built = [path for path in files if worker and path.is_relative_to(worker.folder)]

@@ -22,7 +22,7 @@ from clusterkit.ops.build.tools import run
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.init.detect import Detected, detect, of_package
-from clusterkit.ops.init.sources import translate_both
+from clusterkit.ops.init.sources import Named, translate_both
 from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.ops.inventory.model.existing import GUIDE
@@ -59,13 +59,13 @@ def init(  # noqa: PLR0913 - one for each option
     github: bool = False,
     existing: str = "",
     package: str = "",
-    named: tuple[Path, ...] = (),
+    named: Named | None = None,
 ) -> Initialized:
     """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
 
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
     ``existing`` names the cluster that gets `broker_url` and `result_url`. ``package`` is the requirement
-    of an app from a package index, such as `name==1.2`. ``named`` are the files of `--from`.
+    of an app from a package index, such as `name==1.2`. ``named`` are the files that the user chose.
     Inventories are written only if the project has none.
 
     Raises:
@@ -82,8 +82,11 @@ def init(  # noqa: PLR0913 - one for each option
             f"--existing-servers {existing}: init does not create a cluster of that name",
             next_step=f"name {' or '.join(_CLUSTERS)}; for an inventory that you already have, see {GUIDE}",
         )
-    if named and package:
-        raise BadInputError("--from does not work with --package", next_step="remove one of the options")
+    named = named or Named()
+    if any(named) and package:
+        raise BadInputError(
+            "--package does not work with --from or --production", next_step="remove one of the options"
+        )
     try:
         done = Initialized(None)
         if not loader.clusters(root):
@@ -204,7 +207,7 @@ def _unnamed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [node | {"name": ""} for node in nodes]
 
 
-def _missing_secrets(root: Path, named: tuple[Path, ...], warnings: list[str]) -> dict[Path, str]:
+def _missing_secrets(root: Path, named: Named, warnings: list[str]) -> dict[Path, str]:
     """Return the secrets files that a new clone lacks. Secrets without a source add to ``warnings``."""
     files = {}
     for name in ("local", "compose"):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from clusterkit.ops.build.declared.search import DEVELOPMENT, PRODUCTION
 from clusterkit.ops.build.declared.services import REPLACED
-from clusterkit.ops.init.translate import Translation, translate, unread
+from clusterkit.ops.init.translate import Translation, stand_in, translate, unread
 from clusterkit.ops.inventory.env_files import SWITCH, UNKNOWN, is_passed, looks_secret
 from clusterkit.runtime.errors import BadInputError
 
@@ -19,35 +19,53 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.declared.services import Project, Service
 
 #: Files of a real deployment. A local cluster must not get their database, which its hook would migrate.
-_REMOTE: Final = re.compile(r"(?<![a-z])(prod|production|prd|stage|staging)(?![a-z])")
+_REMOTE: Final = r"(?<![a-z])(prod|production|prd|stage|staging)(?![a-z])"
 
 
-def translate_both(project: Project, app: str, named: Sequence[Path] = ()) -> tuple[Translation, Translation]:
+class Named(NamedTuple):
+    """The files that the user has chosen. Each list is merged, and takes precedence over the search."""
+
+    files: Sequence[Path] = ()
+    production: Sequence[Path] = ()
+
+
+def translate_both(project: Project, app: str, named: Named) -> tuple[Translation, Translation]:
     """Return the keys for `local` and `compose`, and those for `production`.
 
-    ``app`` is the user's choice, or "". The files ``named`` are merged, and take precedence over the search.
+    ``app`` is the user's choice, or "".
 
     Raises:
         BadInputError: ``named`` starts no worker; or the workers run several apps, and ``app`` is empty.
     """
-    files = dict([project.read(named)] if named else []) | project.files
+    chosen = dict(project.read(paths) for paths in (named.production, named.files) if paths)
+    files = chosen | project.files
     names = [name for name, services in files.items() if _has_worker(services)]
-    if named and (chosen := next(iter(files))) not in names:
-        problem = "\n  ".join([f"--from {chosen}: found no `celery worker` command", *project.warnings])
-        raise BadInputError(problem, next_step="repeat --from for each file that you pass to Compose's -f")
+    if useless := [name for name in chosen if name not in names]:
+        problem = "\n  ".join([f"{useless[0]}: found no `celery worker` command", *project.warnings])
+        raise BadInputError(
+            problem, next_step="repeat the option for each file that you pass to `compose -f`"
+        )
+    names = names or [name for name, services in files.items() if stand_in(services)]
     if not names:
         omitted = [f"{name}: found no `celery worker` command" for name in files]
         omitted += (line for services in files.values() for line in unread(services))
+        if (project.root / ".env").is_file():
+            omitted.append(".env: its variables; if the app needs them, name the file in `env_file`")
         return Translation(app, omitted=omitted), Translation(app)
 
-    local = min(names, key=lambda name: bool(_REMOTE.search(name)))
-    services = [_for_this_machine(service, local) for service in files[local]]
+    # Only the last file of --production is production's own: development may use the earlier ones too.
+    last = re.escape(next(iter(files)).rpartition(" + ")[2])
+    also = rf"|(^| ){last}(:|$| )" if named.production else ""
+    own, deployed = re.compile(PRODUCTION.pattern + also), re.compile(_REMOTE + also)
+    local = min(names, key=lambda name: bool(deployed.search(name)))
+    services = [_for_this_machine(service, local, deployed) for service in files[local]]
     development = translate(services, app)
-    development.taken.insert(0, f"{local}: the workers")
+    development.taken.insert(0, _origin(local, services))
 
-    remote = min(names, key=lambda name: (not PRODUCTION.search(name), bool(DEVELOPMENT.search(name))))
+    remote = min(names, key=lambda name: (not own.search(name), bool(DEVELOPMENT.search(name))))
+    remote = names[0] if named.production else remote
     development.omitted += [f"{name}: not used; see --from" for name in names if name not in {local, remote}]
-    is_borrowed = not PRODUCTION.search(remote)
+    is_borrowed = not own.search(remote)
     paths = [project.root / name for name in remote.split(" + ")]
     if not is_borrowed:  # this machine's `.env` is not that of a production host
         _, plain = project.read(paths, use_dotenv=False)
@@ -57,52 +75,63 @@ def translate_both(project: Project, app: str, named: Sequence[Path] = ()) -> tu
         if _has_worker(alone):
             remote, files[base] = base, alone
     shared = files[remote] if is_borrowed else services
-    production = _production(project.root, files[remote], shared, development.app)
+    production = _production(project.root, files[remote], shared, development.app, own)
     production.is_borrowed = is_borrowed
-    production.taken.insert(
-        0, f"{remote}: the workers{'; no file is named for production' if is_borrowed else ''}"
-    )
+    production.taken.insert(0, _origin(remote, files[remote]))
+    if is_borrowed:
+        production.omitted.insert(
+            0, f"{remote} counts as a file for development; if you deploy with it, pass it to --production"
+        )
     return development, production
+
+
+def _origin(file: str, services: list[Service]) -> str:
+    if web := stand_in(services):
+        return f"{file}: no `celery worker` command, so the workers follow the service `{web.name}`"
+    return f"{file}: the workers"
 
 
 def _has_worker(services: list[Service]) -> bool:
     return any(service.is_worker for service in services)
 
 
-def _for_this_machine(service: Service, file: str) -> Service:
+def _for_this_machine(service: Service, file: str, deployed: re.Pattern[str]) -> Service:
     """Return ``service``, which ``file`` declares, without the variables of a real deployment."""
-    places = [name for name in (file, *service.env_files) if _REMOTE.search(name)]
+    places = [name for name in (file, *service.env_files) if deployed.search(name)]
     if not places:
         return service
     notice = f"{places[0]}: the variables of `{service.name}` for `local` and `compose`; add this machine's"
     return replace(service, variables={}, env_files={}, omitted=[*service.omitted, notice])
 
 
-def _production(root: Path, services: list[Service], development: list[Service], app: str) -> Translation:
-    """Translate ``services`` without the values that may be meant for ``development``."""
+def _production(
+    root: Path, services: list[Service], development: list[Service], app: str, own: re.Pattern[str]
+) -> Translation:
+    """Translate ``services`` without the values that may be meant for ``development``.
+
+    ``own`` matches the names of production's files.
+    """
     shared = {(name, variable) for service in development for name, variable in service.variables.items()}
     omitted: dict[str, dict[str, None]] = {}
     required: dict[str, None] = {}
-    cleaned = []
+    cleaned, web = [], stand_in(services)
     for service in services:
-        env_files = {name: values for name, values in service.env_files.items() if PRODUCTION.search(name)}
+        env_files = {name: values for name, values in service.env_files.items() if own.search(name)}
         variables = {}
-        for name, variable in service.variables.items() if service.commands else ():
+        for name, variable in service.variables.items() if service.commands or service is web else ():
             file = variable.place.partition(":")[0]
             # A private value may come from an env file for development.
             is_known = variable.is_public and UNKNOWN not in variable.value
-            if file in env_files or (
-                is_known and (PRODUCTION.search(file) or (name, variable) not in shared)
-            ):
+            if file in env_files or (is_known and (own.search(file) or (name, variable) not in shared)):
                 variables[name] = variable
-            elif PRODUCTION.search(file) or _is_secret(name, variable.value):
+            elif own.search(file) or _is_secret(name, variable.value):
                 required[name] = None
             else:
                 omitted.setdefault(file, {})[name] = None
         commands = [command._replace(options=dict(command.options)) for command in service.commands]
         for command in (command for command in commands if command.options.get("pool") == "solo"):
             file = command.place.partition(":")[0]
-            if not (PRODUCTION.search(file) and "solo" in (root / file).read_text(errors="replace")):
+            if not (own.search(file) and "solo" in (root / file).read_text(errors="replace")):
                 omitted.setdefault(command.place, {})[f"--pool {command.options.pop('pool')}"] = None
         cleaned.append(replace(service, variables=variables, env_files=env_files, commands=commands))
     production = translate(cleaned, app)

@@ -57,7 +57,7 @@ _BUILT_IN: Final = re.compile(r"django|(celery\.beat|django_celery_beat|redbeat)
 
 @dataclass
 class Translation:
-    """The inventory keys that a project's files yield. ``worker`` is the first service that runs a worker."""
+    """The inventory keys that a project's files yield. ``worker`` is the first worker, or its `stand_in`."""
 
     app: str = ""
     worker: Service | None = None
@@ -121,6 +121,9 @@ def translate(declared: list[Service], app: str) -> Translation:
             workers |= {node["name"]: service for node in result.nodes[len(workers) :]}
             services.append(service)
             result.omitted += service.omitted
+    if not services and (web := stand_in(declared)):
+        services.append(web)
+        result.omitted += web.omitted
     _add_stop_timeout(result, services)
     # The workers reach the database on their own networks, and the producers reach the broker on its.
     brokers = [each for each in declared if re.search("rabbitmq|redis|valkey", each.image.base)]
@@ -130,6 +133,13 @@ def translate(declared: list[Service], app: str) -> Translation:
         _add_variables(result, workers or {"": services[0]}, services)
     result.omitted = list(dict.fromkeys(result.omitted))
     return result
+
+
+def stand_in(declared: list[Service]) -> Service | None:
+    """Return the first Python service if no service runs a worker. It has the app's variables and image."""
+    if any(service.is_worker for service in declared):
+        return None
+    return next((each for each in declared if each.is_enabled and each.image.python), None)
 
 
 def unread(declared: list[Service]) -> list[str]:

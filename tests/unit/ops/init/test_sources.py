@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from clusterkit.entry.main import app
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.init import scaffold
+from clusterkit.ops.init.sources import Named
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.errors import BadInputError
@@ -136,10 +137,51 @@ def test_from_merges_the_files_that_it_names(tmp_path: Path) -> None:
     assert worker(tmp_path, "production") == ("prefork", 2, {})
 
 
+@pytest.mark.parametrize("names", [["stack.yml"], ["compose.yml", "stack.yml"]])
+def test_the_user_can_name_productions_files(tmp_path: Path, names: list[str]) -> None:
+    files = {
+        "compose.yml": compose(DEVELOPMENT),
+        "stack.yml": compose(PRODUCTION),
+        "Procfile": "a: celery worker",
+    }
+    init(tmp_path, files, *(f"--production={tmp_path / name}" for name in names))
+    assert worker(tmp_path, "local")[::2] == ("solo", {"DEBUG": "1", "SITE": "for-developers"})
+    assert worker(tmp_path, "production") == ("prefork", 8, {"MODE": "live"})
+
+
+@pytest.mark.parametrize(("option", "cluster"), [("--from", "local"), ("--production", "production")])
+def test_a_file_with_a_neutral_name_gives_its_values_to_one_side(
+    tmp_path: Path, option: str, cluster: str
+) -> None:
+    omitted = init(tmp_path, {"stack.yml": compose(PRODUCTION)}, f"{option}={tmp_path}/stack.yml")["omitted"]
+    assert [name for name in ("local", "production") if worker(tmp_path, name)[2]] == [cluster]
+    assert any("pass it to --production" in line for line in omitted) == (option == "--from")
+
+
+def test_without_a_worker_command_the_workers_follow_the_python_service(tmp_path: Path) -> None:
+    services = """services:
+      db: {image: postgres, environment: {POSTGRES_PASSWORD: root}}
+      api: {build: ., env_file: .env, environment: {DB_HOST: db}}"""
+    files = {
+        "compose.yml": services,
+        "Dockerfile": "FROM python:3.12\nCMD uvicorn web",
+        ".env": "API_KEY=mine",
+    }
+    report = init(tmp_path, files)
+    assert worker(tmp_path, "local")[2] == {"API_KEY": "mine", "DB_HOST": "db"}
+    assert list(loader.load("production", tmp_path).secrets) == ["API_KEY"]
+    assert "follow the service `api`" in report["taken"][0]
+    assert "DB_HOST names the host db" in report["warnings"][0]
+
+
+def test_names_a_dotenv_that_no_service_reads(tmp_path: Path) -> None:
+    assert init(tmp_path, {".env": "A=b"})["omitted"][0].startswith(".env: its variables")
+
+
 def test_from_refuses_a_file_without_a_worker(tmp_path: Path) -> None:
     write(tmp_path, **{"shop.py": APP, "web.yml": compose("command: gunicorn shop")})
-    with pytest.raises(BadInputError, match=r"--from web\.yml: found no `celery worker`"):
-        scaffold.init(tmp_path, named=(tmp_path / "web.yml",))
+    with pytest.raises(BadInputError, match=r"web\.yml: found no `celery worker`"):
+        scaffold.init(tmp_path, named=Named([tmp_path / "web.yml"]))
     assert not (tmp_path / "deploy").exists()
 
 
