@@ -33,12 +33,16 @@ if TYPE_CHECKING:
 _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftest)\.py")
 _SAMPLES: Final = re.compile(r"docs?|examples?")
 #: Files without these words are not parsed, which saves most of the time in a large repository.
-_RELEVANT: Final = re.compile(rb"celery|queue", re.IGNORECASE)
+_RELEVANT: Final = re.compile(rb"celery|queue|\.task\b", re.IGNORECASE)
 #: The keyword of Python 3.15, which an older Python cannot parse.
 _LAZY: Final = re.compile(rb"^([ \t]*)lazy +(?=(from|import) )", re.MULTILINE)
 _QUEUE_SETTING: Final = re.compile(
     r"(celery_|task_)+(default_queue|queues|routes)|.*beat_schedule", re.IGNORECASE
 )
+_FINDS_TASKS: Final = re.compile(
+    r"autodiscover_tasks|config_from_\w+|(celery_)?(imports|include)", re.IGNORECASE
+)
+_SERIALIZER: Final = re.compile(r"(celery_)?(task|result)_serializer", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"://|host|server", re.IGNORECASE)
 _SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
 #: An image such as `python:3.13-slim` or `uv:python3.13-trixie`, or a build argument for its tag.
@@ -78,6 +82,8 @@ class Detected:
     hook: str = ""
     """The command for `before_release`, or ""."""
     warnings: tuple[str, ...] = ()
+    serializers: tuple[str, ...] = ()
+    """The serializers other than JSON that the app's settings choose."""
 
     def lines(self, label: Literal["taken", "omitted"]) -> list[str]:
         """Return the lines that say where each key came from, or what was left out."""
@@ -128,7 +134,7 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
         built = [path for path in files if worker and path.is_relative_to(worker.folder)]
         app, folder = _named_app(declared.app, built or files, root)
     else:
-        app, folder = _only_app(modules, root, services.warnings)
+        app, folder = _only_app(modules, root, services.warnings, declared)
     nodes = [node for path, tree in modules.items() if path.is_relative_to(folder) for node in ast.walk(tree)]
     queues = _valid(queue for node in nodes for queue in _configured_queues(node))
     sent_to = _valid(queue for node in nodes for queue in _option(node, _SENDERS) if queue not in queues)
@@ -156,9 +162,39 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
         dict.fromkeys([*services.warnings, *unread, *_left_behind(services, declared, own_files)])
     )
     default_queue = min(defaults, default="celery")
+    serializers = _serializers(modules, folder)
+    declared.taken += [
+        f"{path.relative_to(root)}: {name}, in `serializers`" for name, path in serializers.items()
+    ]
     return Detected(
-        app, folder, queues, sent_to, *python, default_queue, declared, production, hook, problems
+        app,
+        folder,
+        queues,
+        sent_to,
+        *python,
+        default_queue,
+        declared,
+        production,
+        hook,
+        problems,
+        (*serializers,),
     )
+
+
+def _serializers(modules: Modules, folder: Path) -> dict[str, Path]:
+    """Return the serializers that the settings choose, each with its file.
+
+    Pickle is unsafe, so a doubtful case gives nothing. `check` then asks for the key if the app needs it.
+    """
+    chosen = {
+        _name(value) if isinstance(value, ast.Constant) else "unknown": path
+        for path, tree in modules.items()
+        if path.is_relative_to(folder) and not installs.FOR_DEVELOPERS.search(str(path.relative_to(folder)))
+        for node in ast.walk(tree)
+        for setting, value in _pairs(node)
+        if _SERIALIZER.fullmatch(setting)
+    }
+    return chosen if chosen.keys() <= {"pickle", "msgpack", "yaml"} else {}
 
 
 def _left_behind(services: Project, declared: Translation, files: list[Path]) -> Iterator[str]:
@@ -234,7 +270,7 @@ def _named_app(app: str, files: list[Path], root: Path) -> tuple[str, Path]:
     return app, root
 
 
-def _only_app(modules: Modules, root: Path, unread: list[str]) -> tuple[str, Path]:
+def _only_app(modules: Modules, root: Path, unread: list[str], result: Translation) -> tuple[str, Path]:
     nodes = [node for tree in modules.values() for node in ast.walk(tree)]
     makers = _makers(nodes)
     imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
@@ -245,7 +281,20 @@ def _only_app(modules: Modules, root: Path, unread: list[str]) -> tuple[str, Pat
             folder = _project_of(path, root)
             found[path, variable] = (f"{_module_name(path, folder, imported)}:{variable}", folder)
     if len(found) == 1:
-        return next(iter(found.values()))
+        (((path, variable), (app, folder)),) = found.items()
+        unlisted = _unlisted_tasks(modules, path)
+        tasks = [_module_name(file, folder, imported) for file in unlisted if file.is_relative_to(folder)]
+        if len(tasks) == len(unlisted) == 1 and variable in _imported_names(modules[unlisted[0]].body):
+            result.taken.append(
+                f"{unlisted[0].relative_to(root)}: `celery_app`, because it defines the tasks"
+            )
+            return f"{tasks[0]}:{variable}", folder
+        if tasks:
+            result.omitted.append(
+                f"the tasks in {', '.join(tasks)}, unless {app} imports them; if it does not, set"
+                " `celery_app` to a module that imports the app and all its tasks"
+            )
+        return app, folder
     names = ", ".join(f"{name} ({path.relative_to(root)})" for (path, _), (name, _) in found.items())
     problem = f"found several Celery apps: {names}" if found else f"found no Celery app in {root}"
     raise BadInputError(
@@ -253,6 +302,27 @@ def _only_app(modules: Modules, root: Path, unread: list[str]) -> tuple[str, Pat
         next_step="pass the name that you use with celery -A, as in --app mycompany.worker:app;"
         " for an app from PyPI, add --package NAME==VERSION",
     )
+
+
+def _unlisted_tasks(modules: Modules, app: Path) -> list[Path]:
+    """Return the modules with tasks, if the app in the file ``app`` has no visible way to find any."""
+    files = []
+    for path, tree in modules.items():
+        for node in ast.walk(tree):
+            if any(_FINDS_TASKS.fullmatch(name) for name in (_name(node), *(key for key, _ in _pairs(node)))):
+                return []
+            decorators = (getattr(each, "func", each) for each in getattr(node, "decorator_list", ()))
+            if {"task", "shared_task"} & {*map(_name, decorators)} and path not in files:
+                files.append(path)
+    imported = {part for name in _imported_names(ast.walk(modules[app])) for part in name.split(".")}
+    is_loaded = any(path == app or imported & {path.stem, path.parent.name} - {*app.parts} for path in files)
+    return [] if is_loaded else files
+
+
+def _imported_names(nodes: Iterable[ast.AST]) -> set[str]:
+    imports = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    names = {alias.asname or alias.name for node in imports for alias in node.names}
+    return names | {getattr(node, "module", None) or "" for node in imports}
 
 
 def _name(node: ast.AST | None) -> str:

@@ -16,7 +16,7 @@ from clusterkit.ops.inventory.env_files import UNKNOWN
 if TYPE_CHECKING:
     from clusterkit.ops.init.translate import Translation
 
-_FOR_DEVELOPERS: Final = re.compile(
+FOR_DEVELOPERS: Final = re.compile(
     r"(?<![a-z])(dev|devel|develop|local|test|lint|doc|debug|typ)(s|es|ing|ment)?\b"
 )
 _INSTALLER: Final = re.compile(r"\b(uv|poetry|pipenv|pip)[\d.]* (?:-\S+ )*(?:sync|install|export|wheel)\b")
@@ -58,7 +58,7 @@ def add(result: Translation, folder: Path) -> None:
         if {*keys["dependency_files"]} == {"requirements.txt"} and defaults - {"pyproject.toml"}:
             del keys["dependency_files"]
     for key, names in keys.items():
-        wanted = [name for name in names if not (result.is_borrowed and _FOR_DEVELOPERS.search(name))]
+        wanted = [name for name in names if not (result.is_borrowed and FOR_DEVELOPERS.search(name))]
         if wanted:
             result.dependencies[key] = list(dict.fromkeys(wanted))
             result.taken.append(f"{place}: {', '.join(result.dependencies[key])}, as `{key}`")

@@ -192,7 +192,7 @@ def _check_tasks(app: Celery, defects: _Defects) -> None:
     """Add the tasks and handlers that are defined in a way that workers cannot run to ``defects``."""
     # A cluster of servers alone imports only Flower's app.
     if all(module.startswith(_KIT) for module in _modules(app)) and not hasattr(app, "clusterkit_tool"):
-        defects.add("no_tasks", [f"the app {app.main}"])
+        defects.add("no_tasks", [f"Celery({app.main!r})"])
     for name, task in sorted(app.tasks.items()):
         if inspect.isasyncgenfunction(_entry_point(task)):
             defects.add("bodies", [f"{name}: async generator"])

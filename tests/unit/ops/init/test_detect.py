@@ -13,7 +13,18 @@ from tests.unit.ops.build.test_app_wheel import write
 
 APP = "from celery import Celery\napp = Celery()\n"
 FACTORY = "def create():\n    made = Celery()\n    return made\n"
+PICKLE = "CELERY_TASK_SERIALIZER = 'pickle'"
+TASK = "from shop.core import app\n@app.task(bind=True)\ndef send(): ..."
 LAYOUTS = {
+    "tasks that the app does not list": ({"shop/core.py": APP, "shop/mail.py": TASK}, "shop.mail:app"),
+    "listed tasks": (
+        {"shop/core.py": "app = Celery(include=['shop.mail'])", "shop/mail.py": TASK},
+        "shop.core:app",
+    ),
+    "imported tasks": (
+        {"shop/core.py": f"{APP}from shop.mail import send", "shop/mail.py": TASK},
+        "shop.core:app",
+    ),
     "src": ({"src/shop/__init__.py": APP}, "shop:app"),
     "namespace package": ({"app/core/jobs.py": f"from app.core import x\n{APP}"}, "app.core.jobs:app"),
     "nested Django": (
@@ -67,6 +78,29 @@ def test_asks_which_of_two_apps_in_one_file_to_use(tmp_path: Path) -> None:
     write(tmp_path, **{"shop.py": f"{APP}other = Celery()"})
     with pytest.raises(BadInputError, match=r"several Celery apps: shop:app .* shop:other"):
         detect(tmp_path)
+
+
+def test_names_several_task_modules_that_the_app_does_not_list(tmp_path: Path) -> None:
+    write(tmp_path, **{"shop/core.py": APP, "shop/mail.py": TASK, "shop/sms.py": TASK})
+    found = detect(tmp_path)
+    assert found.app == "shop.core:app"
+    assert found.lines("omitted")[0].startswith("the tasks in shop.mail, shop.sms")
+
+
+@pytest.mark.parametrize(
+    ("files", "serializers"),
+    [
+        ({"a.py": PICKLE}, ("pickle",)),
+        ({"settings/test.py": PICKLE}, ()),
+        ({"a.py": PICKLE, "b.py": PICKLE.replace("pickle", "json")}, ()),
+        ({"a.py": PICKLE, "b.py": "CELERY_TASK_SERIALIZER = pickle"}, ()),
+    ],
+)
+def test_enables_pickle_only_without_doubt(
+    tmp_path: Path, files: dict[str, str], serializers: object
+) -> None:
+    write(tmp_path, **files, **{"shop.py": APP})
+    assert detect(tmp_path).serializers == serializers
 
 
 def test_separates_configured_queues_from_those_in_calls(tmp_path: Path) -> None:

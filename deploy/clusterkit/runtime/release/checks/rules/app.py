@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 @rule(
     "error",
     "the app has no task of its own",
-    fix="list its task modules with Celery(..., include=[...]) or autodiscover_tasks(), or correct"
-    " `celery_app`",
+    fix="set `celery_app` to the name that you pass to `celery -A`, or list the app's task modules with"
+    " Celery(..., include=[...]) or autodiscover_tasks()",
 )
 def no_tasks(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """A worker finds only the tasks in the modules that the app imports or lists."""
