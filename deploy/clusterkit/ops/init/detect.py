@@ -166,7 +166,7 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
     declared.taken += [
         f"{path.relative_to(root)}: {name}, in `serializers`" for name, path in serializers.items()
     ]
-    return Detected(
+    found = Detected(
         app,
         folder,
         queues,
@@ -179,6 +179,9 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
         problems,
         (*serializers,),
     )
+    if extra := found.nodes()[len(declared.nodes) or 1 :]:
+        declared.taken.append(f"the app's code: the worker node extra; queues {','.join(extra[0]['queues'])}")
+    return found
 
 
 def _serializers(modules: Modules, folder: Path) -> dict[str, Path]:

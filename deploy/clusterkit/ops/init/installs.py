@@ -61,9 +61,11 @@ def add(result: Translation, folder: Path) -> None:
         wanted = [name for name in names if not (result.is_borrowed and FOR_DEVELOPERS.search(name))]
         if wanted:
             result.dependencies[key] = list(dict.fromkeys(wanted))
-            result.taken.append(f"{place}: {', '.join(result.dependencies[key])}, as `{key}`")
+            result.taken.append(f"{place}: `{key}` gets {', '.join(result.dependencies[key])}")
         if unwanted := sorted(set(names) - set(wanted)):
-            result.omitted.append(f"{place}: {', '.join(unwanted)}, which may be meant for development")
+            result.omitted.append(
+                f"{place}: `{key}` does not get {', '.join(unwanted)}, which may be meant for development"
+            )
 
 
 def _names(values: list[str]) -> list[str]:

@@ -279,13 +279,11 @@ def _add_variables(result: Translation, workers: dict[str, Service], services: l
                 " `environment` and, for passwords and tokens, `secrets`"
             )
     if result.secrets:
-        result.omitted.append(
-            f"later changes to {', '.join(result.secrets)}: each {SECRETS_FILE} has a copy, so edit it too"
-            " when you change a value in .env or elsewhere"
-        )
+        result.taken.append(f"{SECRETS_FILE} has copies of the secrets; it does not follow later changes")
     if worker.image.installs_packages:
         result.omitted.append(
-            f"{worker.image_place}: its packages; list those that tasks need in `system_packages`"
+            f"{worker.image_place}: the system packages that it installs; list those that tasks need"
+            " in `system_packages`"
         )
 
 

@@ -503,8 +503,7 @@ def test_names_the_secrets_that_a_new_clone_cannot_get_again(shop: Path) -> None
 
 
 def test_says_that_a_secret_is_a_copy(shop: Path) -> None:
-    (notice,) = [line for line in detect(shop).declared.omitted if line.startswith("later changes")]
-    assert "PARTNER" in notice
+    assert any("does not follow later changes" in line for line in detect(shop).declared.taken)
 
 
 def test_says_that_compose_does_not_autoscale(shop: Path) -> None:

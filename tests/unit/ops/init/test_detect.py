@@ -107,6 +107,7 @@ def test_separates_configured_queues_from_those_in_calls(tmp_path: Path) -> None
     write(tmp_path, **{"shop.py": APP + QUEUES})
     found = detect(tmp_path)
     assert (found.queues, found.sent_to) == (("mail", "main", "reports", "videos"), ("urgent",))
+    assert found.lines("taken") == ["the app's code: the worker node extra; queues urgent"]
 
 
 @pytest.mark.parametrize(

@@ -249,7 +249,10 @@ class Comparison:
             return reason
         successes = self.successes()
         if successes.total() < min(self._settings.tasks, _FEW_RUNS):
-            return f"only {successes.total()} runs succeeded on the new release"
+            return (
+                f"only {successes.total()} runs of the app's tasks succeeded on the new release, which is"
+                " normal if the cluster is idle"
+            )
         if self.paused:
             return f"no task ran from the paused queues {listed(self.paused)}"
         if doubts := self._doubts():

@@ -121,7 +121,7 @@ def test_watches_until_the_limit_of_time_or_tasks_and_later_batches_briefly(
 def test_a_start_is_no_evidence(nodes: Nodes) -> None:
     nodes.outcomes = dict.fromkeys((OLD, NEW), "unfinished")
     assert nodes.switch("h1") == ("", 60)
-    assert nodes.watch.summary().endswith("only 0 runs succeeded on the new release")
+    assert "only 0 runs of the app's tasks succeeded on the new release" in nodes.watch.summary()
 
 
 def test_does_not_pass_while_only_the_old_node_finishes_a_task(nodes: Nodes) -> None:

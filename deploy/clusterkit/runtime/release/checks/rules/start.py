@@ -23,7 +23,8 @@ _FIXES: Final = {
     r"PRECONDITION_FAILED": "list the queue in `queues`, and do not declare it in the app",
     r"ACCESS_REFUSED": "list the name in `queues` (for tasks), `app_queues` or `app_exchanges`",
     r"'Channel' object has no attribute": "see `redis-broker-access`: the app takes its broker for Redis",
-    r"C_FORCE_ROOT": 'run as another user than root, or set `C_FORCE_ROOT: "1"` in `environment`',
+    r"C_FORCE_ROOT": 'run as another user than root, or set `C_FORCE_ROOT: "1"` in `environment`'
+    " in this cluster's group_vars/all.yml",
     r"ModuleNotFoundError|SerializerNotInstalled": "add the package to `app_source`",
     _NO_TABLE: "",  # depends on the app
 }
