@@ -58,7 +58,7 @@ def check(
         text = Text(f"{report.text(everything=True) if everything else report.brief()}\n\n".lstrip())
         for label, style in _STYLES.items():
             text.highlight_regex(rf"(?m)^{label} [\w-]+", style)
-        step = loaded.command("compose up" if loaded.service_backend == "compose" else "cluster up")
+        step = loaded.command("compose up" if loaded.service_backend == "compose" else "up")
         if warnings:
             step = f"fix each warning, or use `accepted_findings`; then {step}"
         lines = {

@@ -351,7 +351,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
     console.print(table)
     changes = counted(deployed.changes, "change") if deployed.changes else "no change"
     summary = f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}"
-    show_up(cluster, summary, "cluster status", console)
+    show_up(cluster, summary, "status", console)
 
 
 def _answers(probes: Probes, node: NodeStatus) -> str:
