@@ -232,8 +232,18 @@ def test_stock_celery_revokes_only_with_the_permission(
     assert stockcelery.run(REVOKE, folder) == ["TaskRevokedError"]
     cluster.make("producer-export", "NAME=client", f"OUT={tmp_path}/client")
     assert "ACCESS_REFUSED" in stockcelery.run(REFUSED, tmp_path / "client")[0]
+    assert "`inspect: true`" in stockcelery.run(PING, tmp_path / "client")[0]
 
 
+PING = """
+from amqp import AccessRefused
+from celery import Celery
+
+try:
+    Celery().control.ping()
+except AccessRefused as error:
+    print(error)
+"""
 DECLARE = """
 from amqp import AccessRefused
 from celery import Celery

@@ -13,6 +13,8 @@ from typing import Final
 ROUTING_KEY: Final = "clusterkit:inspect"
 #: The exchange of the replies. It is a direct exchange, so no binding can match the keys of other callers.
 REPLIES: Final = "clusterkit.replies"
+#: The fix for a producer that the broker refuses.
+ADVICE: Final = "set `inspect: true` for a producer in the inventory and run clusterkit up"
 #: Command -> the arguments that it may have. Celery's own class of `inspect` commands is not safe: `conf` and
 #: `report` show settings, `hello` revokes tasks, and `registered` can show any attribute of a task.
 COMMANDS: Final[dict[str, tuple[str, ...]]] = {

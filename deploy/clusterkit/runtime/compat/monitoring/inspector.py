@@ -10,6 +10,7 @@ import uuid
 from typing import TYPE_CHECKING, Any
 
 import kombu
+from amqp.exceptions import AccessRefused
 from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
@@ -52,8 +53,14 @@ def ask(  # noqa: PLR0913 - the options of `Control.broadcast`
                 callback(body)
 
     with connection.channel() as channel:
-        name = channel.queue_declare("", exclusive=True, auto_delete=True).queue
-        channel.queue_bind(name, inspection.REPLIES, key)
+        try:
+            name = channel.queue_declare("", exclusive=True, auto_delete=True).queue
+            channel.queue_bind(name, inspection.REPLIES, key)
+        except AccessRefused as error:
+            advice = f"To ask about workers ({command}), {inspection.ADVICE}"
+            raise AccessRefused(
+                f"{error.reply_text}. {advice}", error.method_sig, reply_code=error.reply_code
+            ) from None
         queue = kombu.Queue(name, no_declare=True)
         kombu.Consumer(channel, [queue], no_ack=True, callbacks=[on_reply], accept=["json"]).consume()
         app.amqp.Producer(connection, auto_declare=False).publish(

@@ -136,8 +136,7 @@ class Control(celery.app.control.Control):
                 if is_inspection:
                     raise NotAllowedError(
                         f"{cluster.user_label} may not ask about workers ({command})",
-                        next_step="set `inspect: true` for a producer in the inventory and run clusterkit"
-                        " cluster up, or connect with the credentials file operator.json",
+                        next_step=f"{inspection.ADVICE}, or connect with the credentials file operator.json",
                     ) from error
                 raise NotAllowedError(
                     f"broker user {live.userid!r} may not send control commands ({command})",
