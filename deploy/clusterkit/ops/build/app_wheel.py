@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _PACKAGING_ADVICE: Final = (
     "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
 )
-_IGNORED: Final = "files listed in .gitignore and .env files are not deployed"
+_IGNORED: Final = "files listed in .gitignore and .env files are not copied"
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
     r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"

@@ -29,4 +29,5 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     elif secrets:
         views.show_secrets(loaded, secrets, stdout)
     else:
-        print_line(f"the app has no secrets on cluster {loaded.name}")
+        others = ", other than the variables of `env_file`" if loaded.env_file else ""
+        print_line(f"the app has no secrets on cluster {loaded.name}{others}")

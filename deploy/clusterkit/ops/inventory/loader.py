@@ -332,6 +332,17 @@ class _Loader:
         self._add(rules.problems(written))
         for path, message in rules.warnings(written):
             self._warn(path, message)
+        is_on_hosts = settings and settings.service_backend == "systemd"
+        if (
+            is_on_hosts
+            and self.raw.get("env_file")
+            and self._position(("env_file",)).file.name == project_root.SHARED_SETTINGS.name
+        ):
+            self._warn(
+                ("env_file",),
+                "this cluster's hosts get the same values as a local cluster; move the key to the"
+                " group_vars/all.yml of each cluster that needs the file",
+            )
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:

@@ -227,6 +227,8 @@ def test_env_files_yield_to_later_ones_and_to_the_inventory(tmp_path: Path) -> N
     with (tmp_path / "deploy/clusters/shared.yml").open("a") as shared:
         shared.write("env_file: [.env, more.env]\nenvironment: {C: own}")
     cluster = loader.load("production", tmp_path)
+    assert "env_file: this cluster's hosts get the same values" in "".join(cluster.warnings)
+    assert not loader.load("local", tmp_path).warnings
     environment = app_environment.load(cluster)
     assert environment.of("scheduler") == {"A": "1", "B": "1\n2", "C": "own", "TOKEN": "x${A}y"}
     assert set(playbook.app_secrets(cluster, {"cluster_app_environments": environment.to_ansible()})) == {

@@ -171,8 +171,8 @@ def unknown_scheduled_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "workers lack these variables, which only a `.env` file sets",
-    fix="name the file in `env_file`, or add those that the app needs to `environment` or `secrets` and"
-    " accept this finding",
+    fix="if the file's values are meant for this cluster, name it in `env_file` in the cluster's own"
+    " group_vars/all.yml; otherwise add the variables to `environment` or `secrets`, and accept this finding",
 )
 def dotenv_only(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """`.env` files are not deployed. `env_file` passes their variables, except search paths like `PATH`."""
