@@ -59,6 +59,11 @@ def test_run_connects_a_program_that_uses_the_library(cluster: LocalCluster) -> 
     assert done.stdout == "True\n", done.stderr
 
 
+@pytest.mark.parametrize(("program", "code"), [("no-such-program", 127), ("/etc/passwd", 126)])
+def test_run_exits_as_a_shell_does_if_it_cannot_start(cluster: LocalCluster, program: str, code: int) -> None:
+    assert run(cluster, "--", program).returncode == code
+
+
 def test_run_refuses_a_producer_that_is_not_deployed(cluster: LocalCluster) -> None:
     with execchecks.edited(cluster.variables, "name: web", "name: shop"):
         done = run(cluster, "--producer", "shop", "echo", "started")

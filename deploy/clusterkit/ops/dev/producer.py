@@ -63,10 +63,12 @@ def run(cluster: Cluster, name: str, command: list[str], report: Callable[[str],
     try:
         os.execvpe(program, [program, *command[1:]], variables)  # noqa: S606 - no shell, so no second quoting
     except OSError as error:
-        raise BadInputError(
+        failure = ClusterkitError(
             f"cannot run {command[0]}: {error.strerror}",
-            next_step="check the command's name, or activate the virtual environment that has it",
-        ) from None
+            next_step="check the command's name and permissions, or activate the environment that has it",
+        )
+        failure.exit_code = 127 if isinstance(error, FileNotFoundError) else 126  # as in a shell, and `exec`
+        raise failure from None
 
 
 def _export(cluster: Cluster, name: str) -> dict[str, str]:
