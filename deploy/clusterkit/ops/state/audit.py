@@ -14,6 +14,7 @@ import getpass
 import json
 import os
 import re
+import shlex
 import socket
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
@@ -127,7 +128,7 @@ def without_secrets(arguments: list[str]) -> str:
         else:
             masked.append(hide_logins(argument))
         hide = not hide and not equals and argument.startswith("-") and bool(_SECRET_OPTION.match(argument))
-    return " ".join(masked)
+    return " ".join(shlex.quote(each) if len(each.split()) != 1 else each for each in masked)
 
 
 def hide_logins(text: str) -> str:

@@ -181,6 +181,7 @@ def test_returns_the_last_entries_and_skips_a_truncated_line(cluster: Cluster) -
             "--from sentinel://***@a;sentinel://***@b?sentinel_password=***&sep=:",
         ),
         (["--vault-token=open-sesame"], "--vault-token=***"),
+        (["sh", "-c", "ls; exit 7", "--token", "open sesame"], "sh -c 'ls; exit 7' --token ***"),
         (
             ["--app-source", "git+https://me:open-sesame@example.org/app"],
             "--app-source git+https://***@example.org/app",
