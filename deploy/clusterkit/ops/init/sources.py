@@ -50,7 +50,9 @@ def translate_both(project: Project, app: str, named: Named) -> tuple[Translatio
         omitted = [f"{name}: found no `celery worker` command" for name in files]
         omitted += (line for services in files.values() for line in unread(services))
         if (project.root / ".env").is_file():
-            omitted.append(".env: its variables; if the app needs them, name it in `local`'s `env_file`")
+            omitted.append(
+                ".env: its variables; if the app needs them, name the file in `local`'s `env_file`"
+            )
         return Translation(app, omitted=omitted), Translation(app)
 
     # Only the last file of --production is production's own: development may use the earlier ones too.

@@ -136,10 +136,12 @@ def translate(declared: list[Service], app: str) -> Translation:
 
 
 def stand_in(declared: list[Service]) -> Service | None:
-    """Return the first Python service if no service runs a worker. It has the app's variables and image."""
+    """Return the first service that builds a Python image, unless a service runs a worker."""
     if any(service.is_worker for service in declared):
         return None
-    return next((each for each in declared if each.is_enabled and each.image.python), None)
+    return next(
+        (each for each in declared if each.is_enabled and each.image.python and each.image.runs), None
+    )
 
 
 def unread(declared: list[Service]) -> list[str]:

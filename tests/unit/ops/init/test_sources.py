@@ -161,10 +161,11 @@ def test_a_file_with_a_neutral_name_gives_its_values_to_one_side(
 def test_without_a_worker_command_the_workers_follow_the_python_service(tmp_path: Path) -> None:
     services = """services:
       db: {image: postgres, environment: {POSTGRES_PASSWORD: root}}
+      docs: {image: 'python:3.13', environment: {THEME: dark}}
       api: {build: ., env_file: .env, environment: {DB_HOST: db}}"""
     files = {
         "compose.yml": services,
-        "Dockerfile": "FROM python:3.12\nCMD uvicorn web",
+        "Dockerfile": "FROM python:3.12\nRUN pip install .",
         ".env": "API_KEY=mine",
     }
     report = init(tmp_path, files)
