@@ -64,6 +64,11 @@ def test_run_exits_as_a_shell_does_if_it_cannot_start(cluster: LocalCluster, pro
     assert run(cluster, "--", program).returncode == code
 
 
+def test_run_names_the_key_that_allows_a_ping(cluster: LocalCluster) -> None:
+    done = run(cluster, "--", "python", "-c", "import celery; celery.Celery().control.ping()")
+    assert "`inspect: true`" in done.stderr.splitlines()[-1]
+
+
 def test_run_refuses_a_producer_that_is_not_deployed(cluster: LocalCluster) -> None:
     with execchecks.edited(cluster.variables, "name: web", "name: shop"):
         done = run(cluster, "--producer", "shop", "echo", "started")
