@@ -16,7 +16,7 @@ import psycopg
 import pytest
 
 from tests.support.commands import checkout, userproject
-from tests.support.harness import MAKE_TIMEOUT, PORT_BASE, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.harness import MAKE_TIMEOUT, PORT_BASE, ROOT, WAIT_TIMEOUT, eventually, kill_all
 from tests.support.servers.ports import free_ports
 from tests.support.servers.postgres import Postgres
 from tests.unit.ops.build.test_app_wheel import write
@@ -149,7 +149,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder that each shape replaces in turn, so that all of them share the servers in `.cluster/`."""
     folder = tmp_path_factory.mktemp("shop")
     yield folder
-    shell(folder, "clusterkit cluster destroy --yes")
+    kill_all(folder / ".cluster/local")  # an orderly stop takes 10 s, and other tests cover it
+    shutil.rmtree(folder)
 
 
 def set_database(project: Path, url: str) -> None:
