@@ -84,7 +84,8 @@ def mistakes(text: str) -> Iterator[str]:
         known = {"--help", "-h"}
         for parameter in command.params if command else ():
             known.update(parameter.opts, parameter.secondary_opts)
-        used = {word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)}
+        own = words[: words.index("--")] if "--" in words else words  # the rest is another program's
+        used = {word.partition("=")[0] for word in own if re.match(r"--?[a-z]", word)}
         if command is None or used - known:
             yield f"clusterkit {found[1]}"
 
@@ -94,6 +95,8 @@ def mistakes(text: str) -> Iterator[str]:
     [
         ("run clusterkit host drain h4 --force, then pass --other", False),
         ("clusterkit deploys clusters", False),
+        ("clusterkit run -- flask --app shop run", False),
+        ("clusterkit run --app shop -- flask", True),
         ("run clusterkit cluster drian h4", True),
         ("run `clusterkit clustre up`", True),
         ("./clusterkit cluster up --forced", True),
