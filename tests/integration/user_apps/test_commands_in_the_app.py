@@ -65,7 +65,9 @@ def test_run_exits_as_a_shell_does_if_it_cannot_start(cluster: LocalCluster, pro
 
 
 def test_run_names_the_key_that_allows_a_ping(cluster: LocalCluster) -> None:
-    done = run(cluster, "--", "python", "-c", "import celery; celery.Celery().control.ping()")
+    done = run(
+        cluster, "--producer", "client", "python", "-c", "import celery; celery.Celery().control.ping()"
+    )
     assert "`inspect: true`" in done.stderr.splitlines()[-1]
 
 
