@@ -19,6 +19,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from clusterkit.ops.build import dependencies, plain_folder, project, repository
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.loader import source_files
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 _PACKAGING_ADVICE: Final = (
     "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
 )
-_IGNORED: Final = "files listed in .gitignore and .env files are not copied"
+_IGNORED: Final = "files listed in .gitignore, .env files and Ansible inventories are not copied"
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
     r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
@@ -242,14 +243,16 @@ def _link_repository(folder: Path, copy: Path) -> None:
 
 def _check_private(folder: Path, wheel: Path) -> None:
     """Raise `ReleaseError` if the app's ``wheel`` includes files from a cluster's inventory or state."""
+    theirs = [str(path.relative_to(folder)).removeprefix("src/") + "/" for path in source_files(folder)]
     with zipfile.ZipFile(wheel) as archive:
-        found = [name for name in archive.namelist() if project.is_private(folder, name)]
+        names = archive.namelist()
+    found = [name for name in names if project.is_private(folder, name) or f"{name}/".startswith((*theirs,))]
     if found:
         raise ReleaseError(
             f"app_source: the app's wheel contains {found[0]}, a private file from a cluster's inventory"
             " or state; deploying the wheel would let every user on the hosts read that file",
-            next_step=f"exclude {CLUSTERS}, .cluster and any Compose export from the wheel"
-            f" in {folder / 'pyproject.toml'}",
+            next_step=f"exclude {CLUSTERS}, .cluster, your own Ansible inventory and any Compose export"
+            f" from the wheel in {folder / 'pyproject.toml'}",
         )
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.build import project
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.loader import source_files
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
 if TYPE_CHECKING:
@@ -95,15 +96,16 @@ def _folders(folder: Path) -> Iterator[Path]:
 
 
 def ignored(folder: Path) -> frozenset[Path]:
-    """Return the paths in ``folder`` that git ignores; an empty set if git cannot list them."""
+    """Return the paths in ``folder`` that git ignores, if git can list them, and those of `hosts_from`."""
+    private = frozenset(source_files(folder))
     # make may run as a user who does not own the repository, which is harmless for a listing.
     command = ["git", "-c", "safe.directory=*", "-C", str(folder), "ls-files", "-z", "--others", "--ignored"]
     try:
         listed = run([*command, "--exclude-standard", "--directory"], f"listing ignored files in {folder}")
     except ReleaseError:
-        return frozenset()
+        return private
     # git prints "./" if the whole folder is ignored, as a scratch folder may be.
-    return frozenset(folder / name for name in listed.split("\0") if name.strip("./"))
+    return private.union(folder / name for name in listed.split("\0") if name.strip("./"))
 
 
 def dotenv_paths(folder: Path) -> list[Path]:
@@ -112,12 +114,12 @@ def dotenv_paths(folder: Path) -> list[Path]:
 
 
 def left_out(folder: Path) -> list[str]:
-    """Return the paths in ``folder`` that the app's wheel omits: git-ignored paths and `.env` files."""
+    """Return the paths in ``folder`` that the app's wheel omits: `ignored` paths and `.env` files."""
     paths = {*ignored(folder), *dotenv_paths(folder)}
     return sorted(
         f"{path.relative_to(folder)}{'/' if path.is_dir() else ''}"
         for path in paths
-        if not project.is_private(folder, str(path.relative_to(folder)))
+        if paths.isdisjoint(path.parents) and not project.is_private(folder, str(path.relative_to(folder)))
         if path.name == ".env"
         or not (
             path.name.startswith(".") or project.excluded(path.parent, [path.name], top=path.parent == folder)

@@ -32,19 +32,48 @@ TIMEOUT: Final = 120
 SAVED: Final = "hosts.json"
 #: The lines of Ansible's output that are shown. Others quote the source's files, which may have secrets.
 _CAUSE: Final = re.compile(r"^\[(?:ERROR\]: |WARNING\]: (?=.*'(?:script|auto)' plugin))(.*)", re.MULTILINE)
+#: The keys of ansible.cfg that name inventories and secret files.
+_FILE_KEYS: Final = re.compile(
+    r"^(?:inventory|private_key_file|\w+_password_file|vault_identity_list)\s*[=:](.*)", re.MULTILINE
+)
 #: By the inventory's directory: what the source has returned to this command.
 answers: dict[Path, Hosts | InventoryError] = {}
 #: The inventories whose hosts this command takes from the source, because it may add and remove hosts.
 following: set[Path] = set()
+#: The sources of the inventories that this command has loaded, which may be outside `deploy/clusters/`.
+loaded: set[Path] = set()
+
+
+def locate(written: str, directory: Path, root: Path) -> Path:
+    """Return the path of the source that the inventory ``directory`` names as ``written``."""
+    near, far = (Path(os.path.normpath(base / Path(written).expanduser())) for base in (directory, root))
+    return near if near.exists() else far
+
+
+def files(source: Path, app: Path) -> set[Path]:
+    """Return the paths in the folder ``app`` that belong to the inventory ``source``, and may have passwords.
+
+    That is its whole Ansible project, unless that folder also has the app's code.
+    """
+    folders = [folder for folder in (source, *source.parents) if folder.is_relative_to(app)]
+    paths = {source, source.resolve()}
+    for folder in folders:
+        # `*/` finds the variables of other environments.
+        for pattern in ("group_vars", "host_vars", "*/group_vars", "*/host_vars"):
+            paths.update(folder.glob(pattern))
+        if (config := folder / "ansible.cfg").is_file():
+            named = re.findall(r"[^\s,@]+", " ".join(_FILE_KEYS.findall(config.read_text(errors="replace"))))
+            paths |= {config, *(Path(os.path.normpath(folder / name)) for name in named)}
+            if not any((*folder.glob("__init__.py"), *folder.glob("*/__init__.py"))):
+                paths.add(folder)
+    return {path for path in paths if app in path.parents and path.exists()}
 
 
 def ask(source: HostSource, directory: Path, root: Path, timeout: float = TIMEOUT) -> Hosts:
     """Return the hosts of ``source`` for the inventory ``directory``. A command `read`s them only once."""
     if directory not in answers:
-        written = Path(source.inventory).expanduser()
-        near, far = (Path(os.path.normpath(base / written)) for base in (directory, root))
         try:
-            answers[directory] = read(near if near.exists() else far, source, timeout=timeout)
+            answers[directory] = read(locate(source.inventory, directory, root), source, timeout=timeout)
         except InventoryError as error:
             answers[directory] = error
     if isinstance(answer := answers[directory], InventoryError):

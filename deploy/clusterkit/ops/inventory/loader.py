@@ -87,6 +87,21 @@ def is_inventory(folder: Path) -> bool:
     return (folder / HOSTS_FILE).is_file() or (folder / "group_vars").is_dir()
 
 
+def source_files(app: Path) -> set[Path]:
+    """Return the paths in the folder ``app`` that belong to the `hosts_from` of any cluster.
+
+    All clusters of a project count, so that they build the same release, and none gets another's passwords.
+    """
+    sources = set(host_source.loaded)
+    for root in (app, *app.parents):
+        for directory in root.glob("deploy/clusters/*/"):
+            reader = _Loader(directory, root, directory)
+            with contextlib.suppress(KeyError, TypeError, OSError):  # it has no valid `hosts_from`
+                reader.read_settings()
+                sources.add(host_source.locate(reader.raw["hosts_from"]["inventory"], directory, root))
+    return {path for source in sources for path in host_source.files(source, app)}
+
+
 def scale_marks(state_dir: Path) -> dict[str, Any]:
     """Return the concurrency changes that `clusterkit worker scale` has saved, keyed by worker node name."""
     path = state_dir / SCALE_FILE
@@ -186,11 +201,11 @@ class _Loader:
         if self.problems:
             return host_groups.HostGroups()
         self.raw["hosts_from"] = dict.fromkeys(unneeded, "") | self.raw["hosts_from"]
+        source = HostSource(**self.raw["hosts_from"])
+        host_source.loaded.add(host_source.locate(source.inventory, self.original, self.root))
         if not (fresh or self.original in host_source.following):
             self.saved_hosts = host_source.saved(self.state_dir)
-        hosts = self.saved_hosts or host_source.ask(
-            HostSource(**self.raw["hosts_from"]), self.original, self.root
-        )
+        hosts = self.saved_hosts or host_source.ask(source, self.original, self.root)
         self.generated_hosts = host_source.write(hosts, self.state_dir)
         groups = host_groups.parse(read(self.generated_hosts), unneeded)
         self._add((("hosts_from", *problem.path), problem.message) for problem in groups.problems)

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.ops.build import project, release
+from clusterkit.ops.build import plain_folder, project, release
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model.app import app_source
 from tests.component.ops.build.test_release import build
 from tests.unit.ops.build.test_app_wheel import git, make, write
 
@@ -85,3 +86,50 @@ def test_keeps_the_apps_own_folders_with_the_same_names(tmp_path: Path) -> None:
     own = {"deploy/nginx.conf": "", "plain/deploy/clusters/models.py": ""}
     write(tmp_path, **own, **{"deploy/clusters/local/hosts.yml": ""})
     assert set(project.files(tmp_path)) == {tmp_path / name for name in own}
+
+
+TEAM = {
+    "infra/prod/hosts.ini": "",
+    "infra/prod/group_vars/all.yml": "ansible_become_password: secret",
+    "infra/staging/host_vars/db1.yml": "db_password: secret",
+}
+CONFIG = "[defaults]\nvault_identity_list = a@infra/a, b@infra/b\nprivate_key_file: ./infra/id\n"
+NAMED = dict.fromkeys(("infra/a", "infra/b", "infra/id"), "secret")
+
+
+def with_team(folder: Path, pyproject: str, files: dict[str, str]) -> Path:
+    source = {
+        "deploy/clusters/production/group_vars/all.yml": "hosts_from: {inventory: infra/prod/hosts.ini}"
+    }
+    write(folder, **{"pyproject.toml": pyproject, "plain/__init__.py": ""}, **source, **TEAM, **files)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("files", "kept"),
+    [
+        ({"infra/ansible.cfg": "", "infra/roles/db/vars/main.yml": "secret"}, set()),
+        ({"ansible.cfg": CONFIG, "infra/logo.png": "", **NAMED}, {"infra/logo.png"}),
+        ({"infra/ansible.cfg": "", "infra/__init__.py": ""}, {"infra/__init__.py"}),
+        ({"infra/prod/settings.py": ""}, {"infra/prod/settings.py"}),
+    ],
+    ids=["own folder", "ansible.cfg at the top", "in a package", "no ansible.cfg"],
+)
+def test_the_inventory_in_any_clusters_hosts_from_stays_out_of_the_release(
+    tmp_path: Path, files: dict[str, str], kept: set[str]
+) -> None:
+    folder = with_team(tmp_path / "app", PLAIN, files)
+    app = make(tmp_path, "app", "plain")
+    with zipfile.ZipFile(app.wheel) as wheel:
+        packed = {name.partition(f"/{plain_folder.NAME}/")[2] for name in wheel.namelist() if name[-1] != "/"}
+    assert packed == {"", "pyproject.toml", "plain/__init__.py", *kept}
+    assert "infra/" in app.remarks[0]
+    before = release._fingerprint(app_source("app", tmp_path), ())
+    write(folder, **dict.fromkeys(TEAM, "edited"))
+    assert release._fingerprint(app_source("app", tmp_path), ()) == before
+
+
+def test_refuses_a_wheel_that_contains_the_inventory_in_hosts_from(tmp_path: Path) -> None:
+    with_team(tmp_path / "app", EVERYTHING.replace('"*"', '"plain", "infra"'), {})
+    with pytest.raises(ReleaseError, match="wheel contains infra/prod/"):
+        make(tmp_path, "app", "plain")

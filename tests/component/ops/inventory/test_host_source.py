@@ -222,6 +222,12 @@ def test_names_a_misspelt_group_and_its_key(team: Team, capsys: pytest.CaptureFi
     assert "has no group or host ap\n" in capsys.readouterr().err
 
 
+def test_a_release_omits_the_source_of_an_inventory_outside_the_project(team: Team) -> None:
+    root = team.inventory.root
+    loader.load(team.inventory.directory.rename(root / "elsewhere"), root)
+    assert root / "infra/cloud.sh" in loader.source_files(root)
+
+
 def test_refuses_files_and_variables_that_the_source_replaces(team: Team) -> None:
     team.use("cloud.sh", "ansible_user: admin\n")
     team.inventory.hosts("")
