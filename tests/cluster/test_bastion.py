@@ -111,6 +111,13 @@ def test_exec_hangs_up_after_a_lost_connection(operator: Operator) -> None:
     operator.lab.on("h1", "journalctl --merge | grep 'hunter[2]'", code=1)
 
 
+def test_a_killed_exec_hangs_up_and_is_in_the_hosts_audit_log(operator: Operator) -> None:
+    exec_of(operator).check_killed()
+    operator.lab.on("h1", "grep 'sleep 6000.*started' /var/lib/clusterkit-state/*/audit.jsonl")
+    running = "grep -lsxz '600[0]' /proc/[0-9]*/cmdline || true"
+    eventually(lambda: not operator.lab.on("h1", running), what="the command has exited")
+
+
 def test_exec_outlasts_two_releases_that_prune_older_ones(operator: Operator) -> None:
     lab, releases = operator.lab, f"{operator.lab.model.home}/releases"
     late = "print(flush=True); input(); import ledger.app, tasks.hello; print(ledger.app.__file__)"

@@ -100,10 +100,18 @@ def test_exec_passes_on_signals(cluster: LocalCluster) -> None:
     execchecks.Exec.on(cluster).check_signals()
 
 
+def test_a_killed_exec_hangs_up_and_stays_in_the_audit_log(cluster: LocalCluster) -> None:
+    execchecks.Exec.on(cluster).check_killed()
+    (entry,) = audit.entries(cluster.model, 1)
+    assert (entry.outcome, entry.hosts, "sleep 6000" in entry.command) == ("started", ["localhost"], True)
+
+
 def test_exec_passes_on_the_terminal(cluster: LocalCluster) -> None:
     execchecks.Exec.on(cluster).check_terminal()
 
 
 def test_exec_names_the_nodes_and_a_missing_program(cluster: LocalCluster) -> None:
-    assert "from: main@localhost" in execchecks.Exec.on(cluster, "--node", "mian").run("true").stderr
+    error = execchecks.Exec.on(cluster, "--node", "mian").run("true").stderr
+    assert "runs no worker node named 'mian'" in error
+    assert "from: main@localhost" in error
     assert execchecks.Exec.on(cluster).run("no-such-program").returncode == 127

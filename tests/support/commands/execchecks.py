@@ -76,6 +76,13 @@ class Exec:
             running.terminate()
             assert (running.communicate(timeout=WAIT_TIMEOUT)[0], running.returncode) == ("SIGTERM\n", 7)
 
+    def check_killed(self) -> None:
+        """Kill the process group, as a CI system does to cancel a job."""
+        with self.started("sh", "-c", "echo ready; exec sleep 6000", start_new_session=True) as running:
+            assert running.stdout.readline() == "ready\n"
+            os.killpg(running.pid, signal.SIGKILL)
+            running.communicate(timeout=WAIT_TIMEOUT)  # returns once no process has the output open
+
     def check_terminal(self) -> None:
         keyboard, terminal = os.openpty()
         termios.tcsetwinsize(terminal, (30, 123))

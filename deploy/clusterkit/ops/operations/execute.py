@@ -12,7 +12,7 @@ from supervisor.datatypes import dict_of_key_value_pairs
 
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.state import lock
-from clusterkit.ops.state.sharing import host_ssh
+from clusterkit.ops.state.sharing import host_ssh, shared
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.release import command as runner
 
@@ -52,8 +52,9 @@ def execute(cluster: Cluster, command: list[str], node: str, host: str) -> None:
     places = [(each.name, name) for name in cluster.group("workers") for each in cluster.nodes_on(name)]
     matches = [place for place in places if node in {"", place[0]} and host in {"", place[1]}]
     if not matches:
+        named = f" named {node!r}" if node else ""
         raise BadInputError(
-            f"cluster {cluster.name!r} has no worker node {node or '*'}@{host or '*'} on its hosts",
+            f"{host or f'cluster {cluster.name!r}'} runs no worker node{named}",
             next_step=f"choose --node and --host from: {', '.join(map('@'.join, places)) or 'none'}",
         )
     node, host = matches[0]
@@ -68,8 +69,8 @@ def execute(cluster: Cluster, command: list[str], node: str, host: str) -> None:
     variables = [*worker.HOOK_VARIABLES, f"TERM={os.environ.get('TERM', 'dumb')}"]
     script = f"node={node} user={user}\n{_FROM_UNIT if cluster.on_hosts else ''}{start}"
     shell = ["/bin/sh", "-c", script, "exec", *command]
-    with lock.audited(cluster) as entry:
-        entry.hosts = [host]
+    with lock.audited(cluster, host):
+        shared.push_audit(cluster)  # colleagues see an open shell, even if this machine dies
         if cluster.on_hosts:
             login = host_ssh.logins(cluster, [host]).get(host, [])
 
@@ -85,8 +86,10 @@ def execute(cluster: Cluster, command: list[str], node: str, host: str) -> None:
         if code:
             error = ClusterkitError(f"the command exited with code {code} on {node}@{host}")
             if code == _SSH_FAILED and cluster.on_hosts:
-                error.next_step = (
-                    "if SSH failed, the command may still run there; --host selects another host"
+                error = ClusterkitError(
+                    f"SSH to {host} failed (see above), or the command exited with code {code}",
+                    next_step="if the login failed, nothing ran, and --host selects another host. If the"
+                    " connection was lost later, the command may still run there",
                 )
             error.exit_code = code
             raise error

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 #: `running` describes the current lock holder and is never written to the log. A `killed` entry is written
-#: by the next command that takes the lock.
-Result = Literal["running", "ok", "failed", "interrupted", "killed"]
+#: by the next command that takes the lock. A command without the lock writes `started` before it begins.
+Result = Literal["running", "started", "ok", "failed", "interrupted", "killed"]
 
 #: An operator's name, from environment variables. The first template with all of its variables set applies.
 _NAMES = (
@@ -211,7 +211,9 @@ def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
 
 def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
     """Return the newest entries of the audit log, at most ``last`` of them (0: all), oldest first."""
-    return [entry for entry in map(AuditEntry.from_json, lines(cluster)[-last:]) if entry]
+    logged = [entry for entry in map(AuditEntry.from_json, lines(cluster)[-2 * last :]) if entry]
+    ended = {entry.id for entry in logged if entry.outcome != "started"}
+    return [entry for entry in logged if entry.outcome != "started" or entry.id not in ended][-last:]
 
 
 def last(cluster: Cluster, command: str) -> AuditEntry | None:
@@ -232,7 +234,7 @@ def last_backup(cluster: Cluster) -> float | None:
 
 def show(cluster: Cluster, found: list[AuditEntry], console: Console) -> None:
     """Print entries as a table."""
-    columns = ("when", "who", "command", "outcome", "took", "changed")
+    columns = ("when", "who", "command", "outcome", "took", "affected")
     table = new_table(f"Changes to cluster {cluster.name}", *columns, right=("took",), whole=("when", "took"))
     for entry in found:
         good = entry.outcome in {"ok", "running"}

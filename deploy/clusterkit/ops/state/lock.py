@@ -19,6 +19,7 @@ import shutil
 import sys
 import time
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final
@@ -222,14 +223,16 @@ def descriptors() -> Iterator[tuple[int, ...]]:
 
 
 @contextlib.contextmanager
-def audited(cluster: Cluster) -> Iterator[AuditEntry]:
-    """Append the command to the audit log after the block, without taking the cluster lock.
+def audited(cluster: Cluster, *hosts: str) -> Iterator[AuditEntry]:
+    """Append the command and its ``hosts`` to the audit log before and after the block, without the lock.
 
     Use this for commands such as pausing a queue or replaying dead letters. They must not wait for a release
-    or a drain, which can hold the lock for hours. If the command is killed, no audit entry is written.
+    or a drain, which can hold the lock for hours. If the command is killed, its outcome stays `started`.
     """
+    entry = replace(_this_command(), outcome="started", hosts=list(hosts))
+    audit.write(cluster, entry)
     try:
-        with _audited(cluster, entry := _this_command()):
+        with _audited(cluster, entry):
             yield entry
     finally:
         shared.push_audit(cluster)

@@ -48,6 +48,9 @@ def wait_for(command: list[str], forward: Callable[[int], bool] | None = None, *
         if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
             signal.signal(number, lambda received, _: pending.append(received))
     child = subprocess.Popen(command, start_new_session=not terminal, **options)
+    # If this process is killed, the pipe closes. Nothing else would tell a command in a session of its own.
+    watch = ["/bin/sh", "-c", f"read _; kill -s HUP -- {child.pid if terminal else -child.pid}"]
+    guard = subprocess.Popen(watch, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
     while child.poll() is None:
         if connected and not (connected := is_read(2)):
             pending.append(signal.SIGHUP)
@@ -60,6 +63,8 @@ def wait_for(command: list[str], forward: Callable[[int], bool] | None = None, *
                 child.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.wait(_POLL_INTERVAL)
+    guard.kill()
+    guard.communicate()
     return child.returncode if child.returncode >= 0 else 128 - child.returncode
 
 

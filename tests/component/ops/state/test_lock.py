@@ -167,7 +167,7 @@ def test_returns_the_last_entries_and_skips_a_truncated_line(cluster: Cluster) -
             pass
     with audit.path(cluster).open("a") as file:
         file.write('{"since": "20')
-    assert len(audit.entries(cluster, 3)) == 2
+    assert [len(audit.entries(cluster, last)) for last in (0, 2, 4)] == [3, 2, 3]
     assert audit.path(cluster).stat().st_mode & 0o077 == 0
 
 
