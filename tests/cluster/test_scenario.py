@@ -211,7 +211,7 @@ def test_a_script_inventory_that_returns_nothing_or_fails_changes_nothing(
         script.write_text("#!/bin/sh\necho {}\n")
         assert "remove h1 from brokers" in cluster.make("cluster-up", "YES=1", code=4).stderr
         script.write_text("#!/bin/sh\nexit 1\n")
-        failed = "it failed: cannot read the hosts from"
+        failed = "use the deployed hosts: cannot read the hosts from"
         assert failed in eventually(lambda: _healthy_log(cluster), what="the status is healthy")
         assert failed in cluster.make("submit", f"TASK={ECHO}", "ARGS=[1]").stderr
 

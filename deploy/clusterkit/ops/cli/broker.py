@@ -98,7 +98,7 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     brokers.remove(loaded, host, stderr)
     place = f"the group brokers in {loaded.directory / 'hosts.yml'}"
     if source := loaded.hosts_from:
-        deploy = loaded.command("cluster up", "--remove-server", host)
+        deploy = loaded.command("cluster up", "--change-server", host)
         place = f"{source.brokers} in {source.inventory}, then run {deploy}"
     print_line(f"{host} is no longer a broker of {loaded.name}; remove it from {place}")
 

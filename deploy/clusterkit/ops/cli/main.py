@@ -41,11 +41,11 @@ from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
     AllowStopped,
+    ChangeServer,
     ClusterName,
     Finish,
     Force,
     Json,
-    RemoveServer,
     Revoke,
     SkipUnreachable,
     Verbose,
@@ -132,7 +132,7 @@ app.command()(init.schema)
 # The help shows the first sentence of each docstring. For the order of commands, see `headings`.
 @cluster_commands.command()
 def preflight(
-    cluster: ClusterName = DEFAULT_CLUSTER, remove_server: RemoveServer = None, as_json: Json = False
+    cluster: ClusterName = DEFAULT_CLUSTER, change_server: ChangeServer = None, as_json: Json = False
 ) -> None:
     """Check that the hosts and servers meet the cluster's requirements.
 
@@ -146,7 +146,7 @@ def preflight(
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations.deploy import prepare
 
-    loaded = load_changed(cluster, remove_server, yes=True)
+    loaded = load_changed(cluster, change_server, yes=True)
     hosts, servers = prepare.preflight(loaded, stderr)
     if as_json:
         print_json(
@@ -173,7 +173,7 @@ def up(
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
     allow_stopped: AllowStopped = False,
-    remove_server: RemoveServer = None,
+    change_server: ChangeServer = None,
     yes: Yes = False,
     verbose: Verbose = False,
     show_times: Annotated[bool, typer.Option("--times", help="Show the duration of each step.")] = False,
@@ -200,7 +200,7 @@ def up(
     from clusterkit.ops.remote import timings
     from clusterkit.ops.state.records import drain_marks
 
-    loaded = load_changed(cluster, remove_server, yes=yes)
+    loaded = load_changed(cluster, change_server, yes=yes)
     options = up.Options(
         bundle=bundle,
         full=full,

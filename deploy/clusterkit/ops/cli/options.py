@@ -93,23 +93,26 @@ AllowStopped = Annotated[
     bool, typer.Option("--allow-stopped", help="Deploy a stopped release, or the next one without evidence.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
-RemoveServer = Annotated[
+ChangeServer = Annotated[
     list[str] | None,
-    typer.Option(metavar="HOST", help="Accept that hosts_from has lost this broker or result store host."),
+    typer.Option(
+        metavar="HOST",
+        help="Accept that hosts_from removes this broker or result store host, or changes its address.",
+    ),
 ]
 
 
-def load_changed(name: str, removable: list[str] | None, *, yes: bool) -> Cluster:
+def load_changed(name: str, accepted: list[str] | None, *, yes: bool) -> Cluster:
     """Like `load`, but use the hosts that `hosts_from` has now, and not the deployed ones.
 
-    Of the servers, only the ``removable`` ones may be missing. Other losses need ``yes`` or a confirmation.
+    Of the servers, only the ``accepted`` ones may change. Other losses need ``yes`` or a confirmation.
     """
     from clusterkit.ops.state.records import source_hosts
 
     def follow(cluster: Cluster) -> None:
-        if losses := source_hosts.follow(cluster, removable or ()):
-            steps = "\n  ".join(["hosts_from differs from the deployed hosts. A deployment will:", *losses])
-            confirm_steps(steps, "the inventory in hosts_from may be incomplete", yes=yes)
+        if changes := source_hosts.follow(cluster, accepted or ()):
+            steps = "\n  ".join(["hosts_from differs from the deployed hosts. A deployment will:", *changes])
+            confirm_steps(steps, "removing a host or changing its address needs your confirmation", yes=yes)
 
     return load(name, compare=follow)
 
@@ -117,7 +120,7 @@ def load_changed(name: str, removable: list[str] | None, *, yes: bool) -> Cluste
 def _warn_of_source(cluster: Cluster, *, always: bool = False) -> None:
     from clusterkit.ops.state.records import source_hosts
 
-    print_warnings(*source_hosts.refresh(cluster, always=always))
+    print_warnings(*source_hosts.check(cluster, always=always))
 
 
 def load(

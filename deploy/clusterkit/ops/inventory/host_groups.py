@@ -207,7 +207,8 @@ class _Reader:
         elif not hosts and not self._has_problem_below(self.places[group]):
             self._report(self.places[group], "the group has no hosts")
         elif group in MAJORITY_GROUPS and len(hosts) not in MAJORITY_GROUPS[group]:
-            allowed = " or ".join(map(str, MAJORITY_GROUPS[group]))
+            *fewer, most = map(str, MAJORITY_GROUPS[group])
+            allowed = f"{', '.join(fewer)} or {most}"
             self._report(
                 self.places[group],
                 f"has {len(hosts)} hosts ({', '.join(hosts)}), but a quorum needs {allowed}",

@@ -15,29 +15,43 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.model import GROUPS
+from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.settings import HostSource
 
 #: Host name -> its connection variables, and its roles as `groups`.
 Hosts = dict[str, dict[str, Any]]
+
+
+class Answer(NamedTuple):
+    """A source's hosts, and a message for each role whose pattern has a name that the source lacks."""
+
+    hosts: Hosts
+    unknown: dict[str, str]
+
+
 #: Seconds that a source may take if the command cannot do without it.
 TIMEOUT: Final = 120
 #: In the state directory: the deployed `Hosts`, as the source last described them.
-SAVED: Final = "hosts.json"
+_SAVED: Final = "hosts.json"
 #: The lines of Ansible's output that are shown. Others quote the source's files, which may have secrets.
 _CAUSE: Final = re.compile(r"^\[(?:ERROR\]: |WARNING\]: (?=.*'(?:script|auto)' plugin))(.*)", re.MULTILINE)
+#: The last line of a script's error output, which is the exception of a traceback.
+_LAST_WORDS: Final = re.compile(
+    r"^Standard error from inventory script:\n(?:.*\n)*?(.+)\n+\[(?:WARN|ERROR)", re.MULTILINE
+)
 #: The keys of ansible.cfg that name inventories and secret files.
 _FILE_KEYS: Final = re.compile(
     r"^(?:inventory|private_key_file|\w+_password_file|vault_identity_list)\s*[=:](.*)", re.MULTILINE
 )
 #: By the inventory's directory: what the source has returned to this command.
-answers: dict[Path, Hosts | InventoryError] = {}
+answers: dict[Path, Answer | InventoryError] = {}
 #: The inventories whose hosts this command takes from the source, because it may add and remove hosts.
 following: set[Path] = set()
 #: The sources of the inventories that this command has loaded, which may be outside `deploy/clusters/`.
@@ -69,7 +83,7 @@ def files(source: Path, app: Path) -> set[Path]:
     return {path for path in paths if app in path.parents and path.exists()}
 
 
-def ask(source: HostSource, directory: Path, root: Path, timeout: float = TIMEOUT) -> Hosts:
+def ask(source: HostSource, directory: Path, root: Path, timeout: float = TIMEOUT) -> Answer:
     """Return the hosts of ``source`` for the inventory ``directory``. A command `read`s them only once."""
     if directory not in answers:
         try:
@@ -83,7 +97,7 @@ def ask(source: HostSource, directory: Path, root: Path, timeout: float = TIMEOU
 
 def read(
     path: Path, source: HostSource, *, own: dict[str, str] | None = None, timeout: float = TIMEOUT
-) -> Hosts:
+) -> Answer:
     """Read the inventory ``path`` with Ansible. ``own`` is the environment for clusterkit's own Ansible.
 
     Without it, the Ansible on the PATH runs, which has the libraries of the team's cloud plugins.
@@ -117,6 +131,11 @@ def read(
         log.seek(0)
         printed, answer = log.read(), output.read()
     causes = [f"no answer within {timeout:g} s"] if is_hung else _CAUSE.findall(printed)
+    # The login and the query of a URL may have a token.
+    causes += [
+        re.sub(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\S+", "***", f"the script printed: {line}")
+        for line in _LAST_WORDS.findall(printed)
+    ]
     # Ansible does not evaluate such text if it comes from a cloud's tags, but would in the file of `write`.
     if has_template := not own and re.search(r'"([^"]+)": "(?:[^"\\]|\\.)*?(\{[{%#]|#jinja2)', answer):
         causes = [f"a host's {has_template[1]} has a template that Ansible does not trust"]
@@ -125,14 +144,29 @@ def read(
         raise InventoryError(
             f"cannot read the hosts from {path}:", causes, next_step=f"for details: {details}"
         )
-    for name in dict.fromkeys(re.findall(r"host pattern, ignoring: (\S+)", printed)):
-        sys.stderr.write(f"warning {path} has no group or host {name}\n")
-    return dict(json.loads(answer))
+    hosts, unknown, names = json.loads(answer)
+    problems = {}
+    for group, name in unknown:
+        hint = did_you_mean(name, names)
+        problems[group] = f"{source.inventory} has no group or host {name!r}" + (
+            f". {hint}" if hint.startswith("Did") else ""
+        )
+    return Answer(hosts, problems)
 
 
 def saved(state_dir: Path) -> Hosts:
     """Return the deployed hosts as this machine last saw them, or {}."""
-    return dict(json.loads((state_dir / SAVED).read_bytes())) if (state_dir / SAVED).exists() else {}
+    text = (state_dir / _SAVED).read_text(encoding="utf-8") if (state_dir / _SAVED).exists() else "{}"
+    return dict(json.loads(text.replace("<root>/", _root(state_dir))))
+
+
+def save(hosts: Hosts, state_dir: Path) -> None:
+    """Save ``hosts`` for `saved`. Paths into the project, such as a key file's, stay valid if it is moved."""
+    store(state_dir / _SAVED, json.dumps(hosts).replace(_root(state_dir), "<root>/").encode())
+
+
+def _root(state_dir: Path) -> str:
+    return json.dumps(f"{state_dir.parents[1]}/").strip('"')
 
 
 def write(hosts: Hosts, state_dir: Path) -> Path:

@@ -205,10 +205,18 @@ class _Loader:
         host_source.loaded.add(host_source.locate(source.inventory, self.original, self.root))
         if not (fresh or self.original in host_source.following):
             self.saved_hosts = host_source.saved(self.state_dir)
-        hosts = self.saved_hosts or host_source.ask(source, self.original, self.root)
+        hosts, unknown = (
+            (self.saved_hosts, {}) if self.saved_hosts else host_source.ask(source, self.original, self.root)
+        )
         self.generated_hosts = host_source.write(hosts, self.state_dir)
         groups = host_groups.parse(read(self.generated_hosts), unneeded)
-        self._add((("hosts_from", *problem.path), problem.message) for problem in groups.problems)
+        for problem in groups.problems:
+            role, message = str(problem.path[0]), problem.message
+            if len(problem.path) == 1:  # the number of its hosts is wrong
+                size = f"{getattr(source, role)!r} in {source.inventory} {message.removeprefix('the group ')}"
+                message = unknown.get(role, size)
+                message = message if role in source.model_fields_set else f"is not set, and {message}"
+            self._add([(("hosts_from", *problem.path), message)])
         return groups
 
     def _all_files(self) -> list[Path]:

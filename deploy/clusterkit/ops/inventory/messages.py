@@ -16,6 +16,7 @@ from clusterkit.ops.inventory.model import (
     Sizes,
     WorkerNode,
 )
+from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime.util.suggest import did_you_mean
 
@@ -33,6 +34,7 @@ _SECTIONS: dict[str, type[BaseModel]] = {
     "ports": Ports,
     "alerts": Alerts,
     "hooks": Hooks,
+    "hosts_from": HostSource,
 }
 #: Removed keys, without list indexes, and what replaces each.
 _REMOVED: dict[KeyPath, str] = {

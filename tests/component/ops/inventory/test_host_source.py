@@ -215,11 +215,39 @@ def test_refuses_an_address_that_does_not_render(team: Team, address: Any, probl
     assert team.inventory.problems == [problem]
 
 
-def test_names_a_misspelt_group_and_its_key(team: Team, capsys: pytest.CaptureFixture[str]) -> None:
-    team.use("cloud.sh", workers="ap")
-    (problem,) = team.inventory.problems
-    assert re.fullmatch(r"group_vars/all.yml:\d+: hosts_from.workers: the group has no hosts", problem)
-    assert "has no group or host ap\n" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("pattern", "problem"),
+    [
+        ("ap", "infra/cloud.sh has no group or host 'ap'. Did you mean 'app'?"),
+        ("app:&mq", "'app:&mq' in infra/cloud.sh has no hosts"),
+    ],
+)
+def test_says_why_a_role_has_no_hosts(team: Team, pattern: str, problem: str) -> None:
+    team.use("cloud.sh", workers=pattern)
+    assert [line.partition(": ")[2] for line in team.inventory.problems] == [f"hosts_from.workers: {problem}"]
+
+
+def test_names_an_omitted_role_and_a_misspelt_key(team: Team) -> None:
+    team.use("cloud.sh", scheduler="ops")
+    assert "unknown key. Did you mean 'schedulers'?" in team.inventory.problems[0]
+    team.inventory.write(SETTINGS + "hosts_from: {inventory: infra/cloud.sh}")
+    assert "hosts_from.brokers: is not set, and infra/cloud.sh has no group" in "".join(
+        team.inventory.problems
+    )
+
+
+def test_refuses_a_misspelt_name_in_a_pattern_but_not_an_unmatched_wildcard(team: Team) -> None:
+    team.use("cloud.sh", workers="app:!opz", monitors="m1,m22[0]", schedulers="ops[0:1]:!spare*")
+    with pytest.raises(InventoryError) as caught:
+        team.up(yes=True)
+    found = re.findall(r"hosts_from.(\w+): .* '(\w+)'. Did you mean '(\w+)'", str(caught.value))
+    assert found == [("workers", "opz", "ops"), ("monitors", "m22", "m2")]
+
+
+def test_shows_only_the_last_line_of_a_failed_script(team: Team) -> None:
+    team.runs("printf '%s\\n' $TOKEN '' \"401 from https://me:$TOKEN@cmdb/?key=$TOKEN\" >&2; exit 1")
+    assert team.inventory.problems[-1] == "the script printed: 401 from https://***@cmdb/?***"
+    assert SECRET not in "".join(team.inventory.problems)
 
 
 def test_a_release_omits_the_source_of_an_inventory_outside_the_project(team: Team) -> None:
@@ -269,7 +297,9 @@ def test_other_commands_use_the_deployed_hosts_and_do_not_run_the_source(
     cluster = ann.daily()
     Clone(cluster).check_inventory()  # as a release or a rollback does
     assert (cluster.hosts, ann.count) == (before, 2)
-    assert re.match("warning using the deployed hosts .* it failed: .*exit code 1", capsys.readouterr().err)
+    assert re.match(
+        "warning infra/cloud.sh failed at .* deployed hosts: .*exit code 1", capsys.readouterr().err
+    )
     ann.returns()
     ann.up()
     ann.daily()
@@ -279,18 +309,19 @@ def test_other_commands_use_the_deployed_hosts_and_do_not_run_the_source(
 @pytest.mark.parametrize(
     ("groups", "option"),
     [
-        ({"mq": ["b1"]}, "add --remove-server b2 --remove-server b3;"),
-        pytest.param({"mq": ["b1", "b2"]}, "add --remove-server b3;", marks=pytest.mark.long),
-        ({"kv": ["r2"]}, "add --remove-server r1;"),
-        pytest.param({group: [] for group in GROUPS}, "--remove-server r1", marks=pytest.mark.long),
+        ({"mq": ["b1"]}, "add --change-server b2 --change-server b3;"),
+        pytest.param({"mq": ["b1", "b2"]}, "add --change-server b3;", marks=pytest.mark.long),
+        ({"kv": ["r2"]}, "add --change-server r1;"),
+        ({"addresses": {"b1": "b2.example", "b2": "b1.example"}}, "--change-server b1 --change-server b2;"),
+        ({group: [] for group in GROUPS}, "repair that inventory$"),
     ],
 )
-def test_refuses_a_vanished_server_even_with_yes(ann: Team, groups: dict[str, Any], option: str) -> None:
+def test_refuses_a_changed_server_even_with_yes(ann: Team, groups: dict[str, Any], option: str) -> None:
     before = ann.daily().hosts
     ann.returns(**groups)
-    with pytest.raises(PreflightError, match="has lost deployed servers") as caught:
+    with pytest.raises(PreflightError, match="no longer lists the servers") as caught:
         ann.up(yes=True)
-    assert option in caught.value.next_step
+    assert re.search(option, caught.value.next_step)
     assert ann.daily().hosts == before
 
 
@@ -302,9 +333,9 @@ def test_replaces_a_broker_that_the_operator_names(ann: Team) -> None:
 @pytest.mark.parametrize(
     ("changes", "shown"),
     [
-        ({"app": ["w1"]}, "remove w2 from workers"),
+        ({"app": ["w1", "w3"]}, "remove w2 from workers\n  add w3 to workers"),
         pytest.param({"ops": ["m1"]}, "remove m2 from schedulers, monitors", marks=pytest.mark.long),
-        ({"addresses": {"b1": "192.0.2.7"}}, "change ansible_host of b1 from b1.example to 192.0.2.7"),
+        ({"addresses": {"w1": "192.0.2.7"}}, "change ansible_host of w1 from w1.example to 192.0.2.7"),
     ],
 )
 def test_another_loss_is_shown_and_needs_a_confirmation(
@@ -316,7 +347,7 @@ def test_another_loss_is_shown_and_needs_a_confirmation(
         ann.up()
     assert f"\n  {shown}\n" in capsys.readouterr().err
     assert ann.daily().hosts == before
-    assert f"would {shown}" in capsys.readouterr().err
+    assert f"which will {shown}".replace("\n ", ";") in capsys.readouterr().err
     after = ann.up(yes=True).hosts
     assert ann.daily().hosts == after != before
 
@@ -330,7 +361,7 @@ def test_takes_the_lock_at_the_new_address_of_a_broker(ann: Team) -> None:
 
     ann.patch.setattr(host_ssh, "commands", recorded)
     ann.returns({"b1": "192.0.2.7"})
-    ann.up(yes=True)
+    ann.up("b1")
     assert used[-1:] == ["192.0.2.7"]
 
 
@@ -359,16 +390,37 @@ def test_adds_a_host_without_asking_and_other_clones_follow(ann: Team) -> None:
     assert "w3" in ben.daily().hosts
 
 
-def test_a_fresh_clone_cannot_remove_a_host_that_it_has_never_seen(ann: Team) -> None:
+def test_a_fresh_clone_cannot_remove_a_host_that_it_has_never_seen(
+    ann: Team, capsys: pytest.CaptureFixture[str]
+) -> None:
     ann.returns(app=["w1"])
     ben = ann.clone()
     with pytest.raises(PreflightError, match="remove w2 from workers"):
         Clone(ben.daily(), force=True).check_inventory()
+    assert "addresses of w2, so this command may miss" in capsys.readouterr().err
     with pytest.raises(BadInputError):
         ben.up()
     assert source_hosts.connection(ben.daily(), "w2", ["workers"]) == {"ansible_ssh_args": "-4"}
     assert ben.up(yes=True).group("workers") == ("w1",)
     Clone(ann.daily()).check_inventory()
+
+
+@pytest.mark.parametrize("changes", [{"mq": ["b1"]}, {"addresses": {"b2": "b3.example", "b3": "b2.example"}}])
+def test_a_fresh_clone_refuses_to_work_with_other_servers(ann: Team, changes: dict[str, Any]) -> None:
+    ben = ann.clone()
+    ben.returns(**changes)
+    with pytest.raises(PreflightError, match="deployed roles and addresses of b2, b3"):
+        ben.daily()
+    ben.returns()
+    assert ben.daily().hosts == ann.daily().hosts
+
+
+def test_a_moved_clone_finds_its_key_without_the_source(team: Team) -> None:
+    team.write("ansible.cfg", "[defaults]\nprivate_key_file = id\n")
+    team.up()
+    moved = team.inventory.root.with_name(f"{team.inventory.root.name}-moved")
+    shutil.copytree(team.inventory.root, moved, ignore=shutil.ignore_patterns("cloud.sh"))
+    assert Inventory(moved).load().host_variables["w1"]["ansible_private_key_file"] == f"{moved}/infra/id"
 
 
 def test_the_hosts_record_cannot_give_a_host_another_role(ann: Team) -> None:

@@ -1218,11 +1218,11 @@ HOSTS_MISTAKES = {
     ),
     "an even number of brokers": (
         ("brokers: {hosts: {h1: }}", "brokers: {hosts: {h1: , h2: }}"),
-        ["hosts.yml:1: brokers: has 2 hosts (h1, h2), but a quorum needs 1 or 3 or 5 or 7"],
+        ["hosts.yml:1: brokers: has 2 hosts (h1, h2), but a quorum needs 1, 3, 5 or 7"],
     ),
     "an even number of result stores": (
         ("results: {hosts: {h1: }}", "results: {hosts: {'h[1:2]': }}"),
-        ["hosts.yml:2: results: has 2 hosts (h1, h2), but a quorum needs 1 or 3 or 5"],
+        ["hosts.yml:2: results: has 2 hosts (h1, h2), but a quorum needs 1, 3 or 5"],
     ),
     "a bad host name": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h1:22': }}"),

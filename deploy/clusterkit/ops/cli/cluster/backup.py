@@ -11,9 +11,9 @@ import typer
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import (
     ROOT,
+    ChangeServer,
     ClusterName,
     Json,
-    RemoveServer,
     Yes,
     load,
     load_changed,
@@ -104,7 +104,7 @@ def restore(
     other_release: Annotated[
         bool, typer.Option("--other-release", help="Accept another release than the backup's.")
     ] = False,
-    remove_server: RemoveServer = None,
+    change_server: ChangeServer = None,
     yes: Yes = False,
     password_file: PasswordFile = None,
     as_json: Json = False,
@@ -154,7 +154,7 @@ def restore(
             markup=False,
             soft_wrap=True,
         )
-    loaded = load_changed(str(directory), remove_server, yes=yes)
+    loaded = load_changed(str(directory), change_server, yes=yes)
     done = backups.finish_restore(content, loaded, present, options, stderr)
     if as_json:
         print_json(

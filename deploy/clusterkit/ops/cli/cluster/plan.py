@@ -6,7 +6,7 @@ import typer
 from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
-from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, RemoveServer, load_changed
+from clusterkit.ops.cli.options import AllowMissing, ChangeServer, ClusterName, Json, load_changed
 from clusterkit.ops.common.errors import ChangesPendingError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -17,7 +17,7 @@ _STYLES = {"add": "green", "remove": "red", "restart": "yellow", "replace": "yel
 def plan(
     cluster: ClusterName = DEFAULT_CLUSTER,
     allow_missing: AllowMissing = False,
-    remove_server: RemoveServer = None,
+    change_server: ChangeServer = None,
     as_json: Json = False,
 ) -> None:
     """Show what a deployment would change.
@@ -32,7 +32,7 @@ def plan(
     """
     from clusterkit.ops.operations.deploy import plan
 
-    loaded = load_changed(cluster, remove_server, yes=True)
+    loaded = load_changed(cluster, change_server, yes=True)
     planned = plan.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(planned)

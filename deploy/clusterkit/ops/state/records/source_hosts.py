@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.common.errors import InventoryError, PreflightError
@@ -30,14 +30,18 @@ def refresh(cluster: Cluster, *, always: bool = False, timeout: float = 10) -> l
         return []
     path, saved, answer = cluster.state_dir / _WARNING, host_source.saved(cluster.state_dir), {}
     if always or cluster.directory in host_source.answers or _changes(record, saved):
+        source, when = cluster.hosts_from.inventory, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
         try:
-            answer = host_source.ask(cluster.hosts_from, cluster.directory, cluster.root, timeout)
+            answer = host_source.ask(cluster.hosts_from, cluster.directory, cluster.root, timeout).hosts
             changes = "; ".join(_changes(record, answer))
-            problem = changes and f"it differed; {cluster.command('cluster up')} would {changes}"
+            problem = changes and (
+                f"{source} differs from the deployed hosts (seen {when}). To apply it, run"
+                f" {cluster.command('cluster up')}, which will {changes}"
+            )
         except InventoryError as error:
-            problem = f"it failed: {' '.join(str(error).split())}"
-        warning = f"using the deployed hosts instead of hosts_from. At {deployed.Stamp().when}, {problem}"
-        host_source.store(path, warning.encode() if problem else b"")
+            cause = " ".join(str(error).split())
+            problem = f"{source} failed at {when}, so commands use the deployed hosts: {cause}"
+        host_source.store(path, problem.encode())
         hosts: Hosts = {}
         # The record comes from hosts that could be compromised, so it cannot add a host or a role by itself.
         for name, host in (*saved.items(), *answer.items()):
@@ -45,16 +49,36 @@ def refresh(cluster: Cluster, *, always: bool = False, timeout: float = 10) -> l
                 hosts[name] = host | {
                     "groups": [group for group in host["groups"] if group in record[name].groups]
                 }
-        host_source.store(cluster.state_dir / host_source.SAVED, json.dumps(hosts).encode())
+        host_source.save(hosts, cluster.state_dir)
     return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
 
-def follow(cluster: Cluster, removable: Collection[str]) -> list[str]:
-    """Make this command use the source's hosts. Return the removals and changed addresses, to be confirmed.
+def check(cluster: Cluster, *, always: bool) -> list[str]:
+    """`refresh` for a command that needs the deployed hosts. A new clone has only those of the source.
 
     Raises:
-        InventoryError: the source cannot be read.
-        PreflightError: a broker or result store host that is not ``removable`` has left its group.
+        PreflightError: this clone lacks a deployed server, which `cluster status` would advise to remove.
+    """
+    warnings = refresh(cluster, always=always)
+    record, saved = deployed.load(cluster).hosts, host_source.saved(cluster.state_dir)
+    if names := ", ".join(name for name, host in record.items() if _losses({name: host}, saved)):
+        lack = f"hosts_from has never given this clone the deployed roles and addresses of {names}"
+        if _changed_servers(record, saved):
+            raise PreflightError(
+                f"{lack}:",
+                warnings,
+                next_step="repair that inventory, or use a clone that has used the cluster before",
+            )
+        warnings.append(f"{lack}, so this command may miss those hosts")
+    return warnings
+
+
+def follow(cluster: Cluster, accepted: Collection[str]) -> list[str]:
+    """Make this command use the source's hosts. Return all changes if one of them needs a confirmation.
+
+    Raises:
+        InventoryError: the source cannot be read, or lacks a name that a pattern has.
+        PreflightError: a broker or result store host that is not ``accepted`` has lost its role or address.
     """
     if not cluster.hosts_from:
         return []
@@ -62,23 +86,30 @@ def follow(cluster: Cluster, removable: Collection[str]) -> list[str]:
         del host_source.answers[cluster.directory]
     host_source.following.add(cluster.directory)
     refresh(cluster, always=True, timeout=host_source.TIMEOUT)
-    answer = host_source.ask(cluster.hosts_from, cluster.directory, cluster.root)
-    record = {name: host for name, host in deployed.load(cluster).hosts.items() if name not in removable}
-    losses = _losses(record, answer)
-    servers = [
-        name
-        for name, host in record.items()
-        if {"brokers", "results"}.intersection(host.groups).difference(answer.get(name, {}).get("groups", ()))
-    ]
-    if servers:
-        options = " ".join(f"--remove-server {name}" for name in servers)
+    answer, unknown = host_source.ask(cluster.hosts_from, cluster.directory, cluster.root)
+    record = deployed.load(cluster).hosts
+    guarded = {name: host for name, host in record.items() if name not in accepted}
+    if servers := _changed_servers(guarded, answer):
+        advice = "repair that inventory"
+        if {"brokers", "results"} & {group for host in answer.values() for group in host["groups"]}:
+            options = " ".join(f"--change-server {name}" for name in servers)
+            advice += (
+                f". If you mean it, add {options}; changing a server's address is untested, and before you"
+                f" remove a broker, run {cluster.command('broker remove', 'HOST')}"
+            )
         raise PreflightError(
-            f"nothing was changed; {cluster.hosts_from.inventory} has lost deployed servers. It would:",
-            losses,
-            next_step=f"repair that inventory. If you mean to remove the servers, add {options}; for a"
-            f" broker, first run {cluster.command('broker remove', 'HOST')}",
+            f"{cluster.hosts_from.inventory} no longer lists the servers {', '.join(servers)} as they are"
+            " deployed. Nothing was changed. A deployment would:",
+            _changes(record, answer),
+            next_step=advice,
         )
-    return losses
+    if unknown:
+        raise InventoryError(
+            "a host pattern has an unknown name:",
+            [f"hosts_from.{group}: {problem}" for group, problem in unknown.items()],
+            next_step="correct the pattern or that inventory. If the group may be absent, add * to its name",
+        )
+    return _changes(record, answer) if _losses(guarded, answer) else []
 
 
 def require_all(cluster: Cluster) -> None:
@@ -90,7 +121,7 @@ def require_all(cluster: Cluster) -> None:
         }
         if losses := _losses(deployed.load(cluster).hosts, hosts):
             raise PreflightError(
-                "nothing was changed; this clone has not read all deployed hosts from hosts_from. It would:",
+                "hosts_from has not given this clone all deployed hosts. Nothing was changed. This would:",
                 losses,
                 next_step=f"repair that inventory, or apply it with {cluster.command('cluster up')}",
             )
@@ -101,6 +132,15 @@ def connection(cluster: Cluster, name: str, groups: Collection[str]) -> dict[str
     saved = host_source.saved(cluster.state_dir) if cluster.hosts_from else {}
     host = saved.get(name) or next((peer for peer in saved.values() if set(groups) & set(peer["groups"])), {})
     return {key: value for key, value in host.items() if key not in {"groups", *get_args(deployed.Login)}}
+
+
+def _changed_servers(record: dict[str, Machine], hosts: Hosts) -> list[str]:
+    """Return the brokers and result store hosts in ``record`` whose role or address ``hosts`` lacks."""
+    servers = {
+        name: host.model_copy(update={"groups": {"brokers", "results"}.intersection(host.groups)})
+        for name, host in record.items()
+    }
+    return [name for name, host in servers.items() if host.groups and _losses({name: host}, hosts)]
 
 
 def _losses(record: dict[str, Machine], hosts: Hosts) -> list[str]:

@@ -55,7 +55,7 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
             found = host_source.read(
                 cluster.hosts_file, source, own=resources.ansible_environment(Path(home))
             )
-        known |= {host: _command(host, variables) for host, variables in found.items()}
+        known |= {host: _command(host, variables) for host, variables in found.hosts.items()}
         if key and cluster.state_dir.exists():
             path.write_text(json.dumps({key: known}), encoding="utf-8")
     return {host: known[host] for host in hosts}
