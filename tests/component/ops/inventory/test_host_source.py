@@ -15,15 +15,18 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 import yaml
+from rich.console import Console
 
 from clusterkit.ops.cli import options
 from clusterkit.ops.common.errors import InventoryError, PreflightError
+from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import host_source, loader
 from clusterkit.ops.operations.deploy import membership
 from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.remote import reachability
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.clone import Clone
+from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.records import deployed, source_hosts
 from clusterkit.ops.state.sharing import host_ssh
@@ -96,8 +99,8 @@ class Team:
             clone = Clone(cluster)
             clone.check_inventory()
             clone.record()
-            deployed.update(cluster, hosts=membership._machines(cluster))
-            source_hosts.refresh(cluster)
+            self.patch.setattr(membership, "_retire", lambda *_: set())  # the hosts do not exist
+            membership.stop_leaving(cluster, Progress("up", [], Console(quiet=True)))
         return cluster
 
     def clone(self) -> Team:
@@ -121,7 +124,17 @@ def team(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Team:
 
 @pytest.fixture
 def ann(team: Team) -> Team:
-    """A clone that has deployed `GROUPS`."""
+    """A clone that has deployed `GROUPS`. It has no vault, so the record of the hosts is unsigned."""
+    team.up()
+    return team
+
+
+@pytest.fixture
+def signer(team: Team) -> Team:
+    """A clone that has deployed `GROUPS`, and has a vault."""
+    team.patch.setenv("CLUSTERKIT_VAULT_PASSWORD", "the password that all operators have")
+    with lock.cluster_lock(cluster := team.daily()):
+        keystore.reset(cluster)
     team.up()
     return team
 
@@ -406,7 +419,7 @@ def test_a_fresh_clone_cannot_remove_a_host_that_it_has_never_seen(
 
 
 @pytest.mark.parametrize("changes", [{"mq": ["b1"]}, {"addresses": {"b2": "b3.example", "b3": "b2.example"}}])
-def test_a_fresh_clone_refuses_to_work_with_other_servers(ann: Team, changes: dict[str, Any]) -> None:
+def test_without_a_signature_a_fresh_clone_refuses_other_servers(ann: Team, changes: dict[str, Any]) -> None:
     ben = ann.clone()
     ben.returns(**changes)
     with pytest.raises(PreflightError, match="deployed roles and addresses of b2, b3"):
@@ -423,7 +436,29 @@ def test_a_moved_clone_finds_its_key_without_the_source(team: Team) -> None:
     assert Inventory(moved).load().host_variables["w1"]["ansible_private_key_file"] == f"{moved}/infra/id"
 
 
-def test_the_hosts_record_cannot_give_a_host_another_role(ann: Team) -> None:
+@pytest.mark.parametrize(
+    "changes", [{"mq": ["b1"], "app": ["w1"]}, {"addresses": {"b2": "b3.example", "b3": "b2.example"}}]
+)
+def test_a_fresh_clone_uses_the_deployed_hosts(signer: Team, changes: dict[str, Any]) -> None:
+    ben = signer.clone()
+    ben.returns(**changes)
+    cluster = ben.daily()
+    assert cluster.host_variables == signer.daily().host_variables
+    Clone(cluster).check_inventory()  # as a release or a rollback does
+
+
+def test_follows_a_colleagues_deployment_while_the_source_is_down(signer: Team) -> None:
+    ben = signer.clone()
+    ben.returns(app=["w1", "b1", "w9"], ops=["b2"])
+    after = ben.up(yes=True)
+    signer.runs("exit 1")
+    cluster = signer.daily()
+    assert (cluster.hosts, cluster.host_variables) == (after.hosts, after.host_variables)
+    Clone(cluster).check_inventory()
+
+
+def test_the_hosts_record_cannot_give_a_host_another_role(signer: Team) -> None:
+    ann = signer
     cluster = ann.daily()
     with lock.cluster_lock(cluster):
         hosts = deployed.load(cluster).hosts

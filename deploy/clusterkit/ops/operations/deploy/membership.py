@@ -136,7 +136,9 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> None:
     for host, groups in left.items():
         progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost))
     skipped = record.skipped | {host: Stamp() for host in lost}
-    deployed.update(cluster, hosts=_machines(cluster) | later, skipped=skipped)
+    # `later` comes from the old record, which may be forged, so it is not signed.
+    signature = source_hosts.signature(cluster, _machines(cluster))
+    deployed.update(cluster, hosts=_machines(cluster) | later, signature=signature, skipped=skipped)
     source_hosts.refresh(cluster)
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import hmac
 import json
 import os
 import secrets
@@ -179,6 +180,11 @@ def has_secrets(cluster: Cluster) -> bool:
 def last_change(cluster: Cluster) -> float:
     """Return the Unix time at which the cluster's passwords or certificates last changed."""
     return datetime.fromisoformat(_read_vault(cluster)["changed"]).timestamp()
+
+
+def sign(cluster: Cluster, text: str) -> str:
+    """Return a digest of ``text`` that no host can forge. Raise `PreflightError` without the vault."""
+    return hmac.new(_read_vault(cluster)["key"].encode(), text.encode(), "sha256").hexdigest()
 
 
 def refresh(cluster: Cluster) -> bool:

@@ -62,6 +62,8 @@ class Deployed(Model):
     versions: dict[Part, Version] = Field(default={})
     hosts: dict[_Word, Machine] = Field(default={})
     """The hosts of the inventory."""
+    signature: str = ""
+    """With `hosts_from`, the `source_hosts.signature` of `hosts`."""
     skipped: dict[_Word, Stamp] = Field(default={})
     """The hosts that were unreachable during a deployment, and have not caught up."""
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.common.errors import InventoryError, PreflightError
 from clusterkit.ops.inventory import host_source
+from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.records import deployed
 
 if TYPE_CHECKING:
@@ -43,18 +46,45 @@ def refresh(cluster: Cluster, *, always: bool = False, timeout: float = 10) -> l
             problem = f"{source} failed at {when}, so commands use the deployed hosts: {cause}"
         host_source.store(path, problem.encode())
         hosts: Hosts = {}
-        # The record comes from hosts that could be compromised, so it cannot add a host or a role by itself.
+        # The record comes from hosts that could be compromised, so unsigned, it cannot add a host or role.
         for name, host in (*saved.items(), *answer.items()):
             if name in record and not (name in hosts and _losses({name: record[name]}, {name: host})):
                 hosts[name] = host | {
                     "groups": [group for group in host["groups"] if group in record[name].groups]
                 }
+        lacking = {name: machine for name, machine in record.items() if _losses({name: machine}, hosts)}
+        if lacking and (saved or answer) and _is_signed(cluster):
+            hosts |= {name: _as_deployed(name, machine, answer | saved) for name, machine in lacking.items()}
         host_source.save(hosts, cluster.state_dir)
     return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
 
+def signature(cluster: Cluster, hosts: dict[str, Machine]) -> str:
+    """Return the proof that an operator has deployed ``hosts``, or "" if none is needed or possible."""
+    if cluster.hosts_from:
+        with contextlib.suppress(PreflightError):  # some commands work without the vault
+            text = json.dumps({name: host.model_dump() for name, host in hosts.items()}, sort_keys=True)
+            return keystore.sign(cluster, text)
+    return ""
+
+
+def _is_signed(cluster: Cluster) -> bool:
+    record = deployed.load(cluster)
+    return bool(record.signature) and record.signature == signature(cluster, record.hosts)
+
+
+def _as_deployed(name: str, machine: Machine, known: Hosts) -> dict[str, Any]:
+    """Return the deployed roles and address, with this operator's SSH settings for the host or for a peer."""
+    peers = sorted(known.values(), key=lambda peer: set(machine.groups).isdisjoint(peer["groups"]))
+    own = known.get(name) or {key: value for key, value in peers[0].items() if key != "ansible_connection"}
+    place = ("ansible_host", "ansible_port", "cluster_address")
+    host = {key: value for key, value in own.items() if key not in place}
+    host.update((key, value) for key, value in machine.login.items() if key in place)
+    return host | {"groups": list(machine.groups)}
+
+
 def check(cluster: Cluster, *, always: bool) -> list[str]:
-    """`refresh` for a command that needs the deployed hosts. A new clone has only those of the source.
+    """`refresh` for a command that needs the deployed hosts. An unsigned record may leave some unknown.
 
     Raises:
         PreflightError: this clone lacks a deployed server, which `cluster status` would advise to remove.
