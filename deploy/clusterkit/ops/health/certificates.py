@@ -112,7 +112,7 @@ class Certificates:
         )
 
     def line(self) -> str:
-        """Return a summary, such as `valid until DATE (h1, h2); CA valid until DATE`.
+        """Return a summary, such as `valid until DATE (all hosts); CA valid until DATE`.
 
         It names the hosts whose certificates expire first, and any servers that were unreachable.
         """
@@ -121,7 +121,7 @@ class Certificates:
         if expiries:
             first = min(expiries.values())
             hosts = [host for host, expiry in expiries.items() if expiry == first]
-            subject = "all hosts" if len(hosts) == len(expiries) else ", ".join(hosts)
+            subject = "all hosts" if len(hosts) == len(expiries) else f"first to expire: {', '.join(hosts)}"
             parts.append(f"valid until {_date(first)} ({subject})")
         if self.ca_expiry:
             parts.append(f"CA valid until {_date(self.ca_expiry)}")

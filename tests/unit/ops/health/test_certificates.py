@@ -88,7 +88,7 @@ def test_reports_certificate_from_an_untrusted_ca() -> None:
 def test_summary_has_earliest_expiry_and_unreachable_servers() -> None:
     unreachable = ServedCertificate("h3", "flower", error="timed out")
     line = found(good_for(100 * DAY), good_for(200 * DAY, "h2"), unreachable).line()
-    assert line.startswith("valid until 2026-08-09 12:00 UTC (h1); CA valid until ")
+    assert line.startswith("valid until 2026-08-09 12:00 UTC (first to expire: h1); CA valid until ")
     assert line.endswith("; unreachable: h3 flower")
     assert "(all hosts)" in found(good_for(DAY), good_for(DAY, "h2")).line()
 

@@ -706,7 +706,7 @@ def test_lists_expired_certificate_first_and_shows_the_expiry(monkeypatch: pytes
     json.dumps(found.to_json())
     output = io.StringIO()
     views.show(found, Console(file=output, width=140))
-    assert "certs     valid until 2026-04-28 00:00 UTC (h1)" in output.getvalue()
+    assert "certs     valid until 2026-04-28 00:00 UTC (first to expire: h1)" in output.getvalue()
 
 
 def test_shows_last_successful_backup(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
