@@ -78,9 +78,8 @@ def test_up_starts_a_stopped_broker(forky: LabCluster) -> None:
     assert is_fully_replicated(forky)
 
 
-@pytest.mark.parametrize("command", ["broker-replace", "broker-remove"])
-def test_removed_broker_rejoins_without_data(forky: LabCluster, command: str) -> None:
-    forky.make(command, "HOST=h3")
+def test_removed_broker_rejoins_without_data(forky: LabCluster) -> None:
+    forky.make("broker-remove", "HOST=h3")
     forky.make("cluster-up")
     eventually(
         lambda: is_fully_replicated(forky), what="every queue has a member on each broker", cluster=forky

@@ -91,7 +91,7 @@ def test_a_broker_host_is_replaced_by_a_blank_one(lab: LabCluster) -> None:
     waiting = [app.send_task("tasks.compute.fibonacci", [20]) for _ in range(20)]
     lab.lab("lab-destroy", "HOST=h3")
     lab.lab("lab-up")
-    lab.make("broker-replace", "HOST=h3")
+    lab.make("broker-remove", "HOST=h3")
     lab.make("cluster-up")
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in waiting] == [6765] * 20
     lab.healthy()

@@ -1,4 +1,4 @@
-"""The ``clusterkit broker`` commands, which restart, upgrade, remove and replace RabbitMQ nodes."""
+"""The ``clusterkit broker`` commands, which restart, upgrade and remove RabbitMQ nodes."""
 
 from __future__ import annotations
 
@@ -83,14 +83,16 @@ def upgrade(
 @commands.command()
 @locking
 def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Remove a broker host from the RabbitMQ cluster.
+    """Remove a broker, for good or to replace it.
 
     Removes the host's queue replicas, membership and data, even if the host is down. Fails without changes if
-    the remaining brokers cannot run without that host.
+    the remaining brokers cannot run without that host. If the host stays in the inventory, the next
+    `cluster up` adds it as a new node, which replaces a broker that has lost its data.
 
     \b
     Examples:
       clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
+      clusterkit broker remove h3 --cluster lab && clusterkit cluster up --cluster lab   # replaces it
     """
     from clusterkit.ops.operations.broker import brokers
 
@@ -100,25 +102,9 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     if source := loaded.hosts_from:
         deploy = loaded.command("cluster up", "--change-server", host)
         place = f"{source.brokers} in {source.inventory}, then run {deploy}"
-    print_line(f"{host} is no longer a broker of {loaded.name}; remove it from {place}")
-
-
-@commands.command()
-@locking
-def replace(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Prepare a broker that lost its data to rejoin as a new node.
-
-    Removes the old node from the RabbitMQ cluster. The next `cluster up` adds the host as a new node.
-
-    \b
-    Examples:
-      clusterkit broker replace h3 --cluster lab && clusterkit cluster up --cluster lab
-    """
-    from clusterkit.ops.operations.broker import brokers
-
-    loaded = _load(cluster, "replace")
-    brokers.remove(loaded, host, stderr)
-    print_line(f"removed {host} from the RabbitMQ cluster. To rejoin it: {loaded.command('cluster up')}")
+    print_line(f"{host} is no longer a broker of {loaded.name}")
+    print_line(f"to let it rejoin as a new node, run {loaded.command('cluster up')}")
+    print_line(f"otherwise, remove it from {place}")
 
 
 def _load(name: str, command: str) -> Cluster:

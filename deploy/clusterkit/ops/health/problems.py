@@ -135,7 +135,7 @@ def of_brokers(
 
 
 def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -> list[Finding]:
-    lost = f"; if its host is lost, run `{cluster.command('broker replace', host)}`" if host else ""
+    lost = f"; if its host is lost, run `{cluster.command('broker remove', host)}`" if host else ""
     advice = ALARM_ADVICE | {
         "down": f"start it with `{up(cluster)}`{lost}" if cluster.own_broker else "ask the broker's operator",
         "cut off": "check the network between the brokers; the node rejoins once it is up and reaches them",

@@ -70,7 +70,7 @@ FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tai
 #: Role -> the hosts on which a run applies it.
 Plays = dict[str, list[str]]
 #: The `remedies` of the role `rabbitmq`. Running the failed command again does not fix an error that has one.
-_BROKER_REMEDY = re.compile(r"clusterkit broker (replace|remove|restart) ")
+_BROKER_REMEDY = re.compile(r"clusterkit broker (remove|restart) ")
 
 
 class Task(StrEnum):

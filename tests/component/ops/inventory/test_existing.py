@@ -212,7 +212,6 @@ def test_each_server_has_its_own_trust_in_a_clone_on_hosts_and_in_an_export(
         "broker restart",
         "broker upgrade",
         "broker remove h1",
-        "broker replace h1",
         "cluster takeover --yes",
         "producer rotate client",
     ],

@@ -382,7 +382,7 @@ def test_a_retry_replaces_only_the_steps_of_the_retried_hosts() -> None:
     assert outcome.steps == [kept, new]
 
 
-@pytest.mark.parametrize("remedy", ["broker replace", "broker remove", "broker restart --host"])
+@pytest.mark.parametrize("remedy", ["broker remove", "broker restart --host"])
 def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inventory, remedy: str) -> None:
     cluster = inventory.load()
 

@@ -60,7 +60,7 @@ def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names:
     assert found.what == f"broker node {names[0]} is down, or cut off from the others"
     assert found.fix == (
         "start it with `clusterkit cluster up --cluster test`;"
-        " if its host is lost, run `clusterkit broker replace b1.example.org --cluster test`"
+        " if its host is lost, run `clusterkit broker remove b1.example.org --cluster test`"
     )
 
 

@@ -152,7 +152,7 @@ class _Node:
                 "start": cluster.command("cluster up"),
                 "restart": cluster.command("broker restart --host {host}"),
                 "remove": cluster.command("broker remove {host}"),
-                "replace": cluster.command("broker replace {host}"),
+                "replace": f"{cluster.command('broker remove {host}')} && {cluster.command('cluster up')}",
             },
         }
         return {
