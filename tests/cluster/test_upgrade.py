@@ -115,7 +115,7 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
         try:
             assert load.stdout
             assert load.stdout.readline() == "ready\n"
-            checkout.succeed(clone, "git checkout --quiet tested && ./clusterkit schema")
+            checkout.succeed(clone, "git checkout --quiet tested")
             kit("cluster preflight")
             kit("cluster up")
             assert versions() == {__version__}

@@ -39,7 +39,7 @@ class Root(_Headed):
         "Get started": "init, check, up, status, logs, run, dev, submit, flower, cluster release",
         "Operate": "cluster, exec, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
-        "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
+        "Test clusters and tools": "lab, compose, drill, compare, bundle",
     }
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:

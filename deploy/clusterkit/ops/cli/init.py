@@ -1,4 +1,4 @@
-"""The commands ``clusterkit init`` and ``clusterkit schema``."""
+"""The command ``clusterkit init``."""
 
 from __future__ import annotations
 
@@ -10,12 +10,10 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli import options
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings
 from clusterkit.ops.cli.options import Json  # noqa: TC001 - typer reads the annotation
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory.project_root import CLUSTERS
-from clusterkit.runtime.errors import BadInputError
 
 
 def init(
@@ -57,7 +55,8 @@ def init(
     """Add local, Compose and production inventories to an app's repository.
 
     Reads the app, its workers, variables, dependencies and Python version from the Compose files or the
-    Procfile, or else from the code. Runs none of them, and never overwrites a file.
+    Procfile, or else from the code. Runs none of them. Overwrites no file but the two JSON Schemas for
+    editors, so run it again after upgrading clusterkit.
 
     \b
     Examples:
@@ -115,25 +114,3 @@ def init(
     if detected and not package:
         command = "python manage.py runserver" if (detected.folder / "manage.py").exists() else "COMMAND"
         print_line(f"{'then':10}{program} run -- {command}  # your web process, connected to the cluster")
-
-
-def schema() -> None:
-    """Update the inventories' JSON Schemas, which editors use.
-
-    Replaces the two schema files in deploy/clusters/. Run this command after upgrading clusterkit.
-
-    \b
-    Examples:
-      clusterkit schema
-    """
-    from clusterkit.ops.inventory.schema import documents
-
-    for path, text in documents(options.ROOT / CLUSTERS).items():
-        try:
-            path.write_text(text, encoding="utf-8")
-        except OSError as error:
-            raise BadInputError(
-                f"cannot write {path}: {error.strerror}",
-                next_step=f"run the command in your project; check that {CLUSTERS} exists and is writable",
-            ) from None
-        print_line(path)

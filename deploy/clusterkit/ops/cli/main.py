@@ -126,7 +126,6 @@ app.add_typer(tls_commands, name="tls")
 app.add_typer(compose.commands, name="compose")
 app.command()(init.init)
 app.command()(check.check)
-app.command()(init.schema)
 
 
 # The help shows the first sentence of each docstring. For the order of commands, see `headings`.

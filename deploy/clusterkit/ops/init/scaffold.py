@@ -61,12 +61,12 @@ def init(  # noqa: PLR0913 - one for each option
     package: str = "",
     named: Named | None = None,
 ) -> Initialized:
-    """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
+    """Create the missing inventories and `.gitignore` lines in the app's repository ``root``.
 
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
     ``existing`` names the cluster that gets `broker_url` and `result_url`. ``package`` is the requirement
     of an app from a package index, such as `name==1.2`. ``named`` are the files that the user chose.
-    Inventories are written only if the project has none.
+    Inventories are written only if the project has none. Their JSON Schemas are brought up to date.
 
     Raises:
         BadInputError: the Celery app was not found, or a file cannot be read or written.
@@ -97,7 +97,7 @@ def init(  # noqa: PLR0913 - one for each option
             if done.found
             else _missing_secrets(root, named, done.warnings)
         )
-        new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
+        new |= _workflow(root) if github else {}
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
         worker = done.found.declared.worker if done.found else None
         if (worker and worker.image_place) or any(root.glob("Dockerfile*")):  # for its `COPY . .`
@@ -109,6 +109,7 @@ def init(  # noqa: PLR0913 - one for each option
         done.files |= {path: _append(path, text) for path, text in additions.items()}
         # After .gitignore, which must cover the secrets from the start.
         done.files |= {path: _create(path, text) for path, text in new.items()}
+        done.files |= {path: _update(path, text) for path, text in schema.documents(root / CLUSTERS).items()}
     except OSError as error:
         raise BadInputError(
             f"cannot read or write {error.filename}: {error.strerror}",
@@ -125,6 +126,13 @@ def _create(path: Path, text: str) -> str:
     path.write_text(text, encoding="utf-8")
     durable.flush(path, path.parent)  # a later run would keep an empty file
     return "created"
+
+
+def _update(path: Path, text: str) -> str:
+    if path.is_symlink() or not path.exists() or path.read_bytes() == text.encode():
+        return _create(path, text)
+    path.write_text(text, encoding="utf-8")
+    return "updated"
 
 
 def _append(path: Path, text: str) -> str:

@@ -18,7 +18,6 @@ from clusterkit.entry.main import app
 from clusterkit.extras.lab import lab as labs
 from clusterkit.extras.lab.machines import Lab
 from clusterkit.ops.build.tools import run
-from clusterkit.ops.cli import options
 from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import PORT_OFFSETS
@@ -143,12 +142,13 @@ def test_skips_the_ports_of_a_running_cluster(shop: Path) -> None:
     assert loader.load("local", shop).ports.amqp != taken
 
 
-def test_schema_command_replaces_outdated_schemas(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_run_updates_only_outdated_schemas(shop: Path) -> None:
     scaffold.init(shop)
     before = contents(shop)
     (shop / "deploy/clusters/settings.schema.json").write_text("{}")
-    monkeypatch.setattr(options, "ROOT", shop)
-    assert CliRunner().invoke(app, ["schema"]).exit_code == 0
+    result = CliRunner().invoke(app, ["init", str(shop)])
+    assert result.exit_code == 0
+    assert "updated   deploy/clusters/settings.schema.json" in result.output
     assert contents(shop) == before
 
 
