@@ -10,7 +10,7 @@ x-hardened: &hardened
   read_only: true
   # Up to half of the memory. Some libraries unpack or compile programs there.
   tmpfs: ["/tmp:mode=1777,exec"]
-  # `clusterkit compose status` finds the containers by this label, in whichever project includes them.
+  # `clusterkit status` finds the containers by this label, in whichever project includes them.
   labels: [clusterkit.service=true]
   # A server must listen on its port. A worker must be connected to the broker, and the scheduler to the result store.
   # Looking for that socket is much cheaper than running RabbitMQ's or Celery's commands.

@@ -36,9 +36,11 @@ class ComposeProject:
     def home(self) -> Path:
         return ROOT / ".cluster" / NAME
 
-    def command(self, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-        """Run `clusterkit compose`. Fail with its output unless it exits with ``code``."""
-        command = [str(BIN / "clusterkit"), "compose", *arguments, "--cluster", str(self.directory)]
+    def command(
+        self, *arguments: str, group: str = "compose", code: int = 0
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command of ``group``. Fail with its output unless it exits with ``code``."""
+        command = [str(BIN / "clusterkit"), group, *arguments, "--cluster", str(self.directory)]
         done = subprocess.run(
             command,
             cwd=ROOT,
@@ -49,7 +51,7 @@ class ComposeProject:
             check=False,
         )
         if done.returncode != code:
-            pytest.fail(f"compose {' '.join(arguments)}: {done.returncode}\n{done.stdout}\n{done.stderr}")
+            pytest.fail(f"{group} {' '.join(arguments)}: {done.returncode}\n{done.stdout}\n{done.stderr}")
         return done
 
     def up(self, *options: str) -> dict[str, Any]:
@@ -57,7 +59,9 @@ class ComposeProject:
         return result
 
     def status(self, code: int = 0) -> dict[str, Any]:
-        result: dict[str, Any] = json.loads(self.command("status", "--json", code=code).stdout)
+        result: dict[str, Any] = json.loads(
+            self.command("status", "--json", group="cluster", code=code).stdout
+        )
         return result
 
     def client(self, script: str, *arguments: str) -> str:

@@ -67,7 +67,7 @@ def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
     pools = {node["name"]: node["pool"] for node in status["nodes"]}
     assert pools == dict.fromkeys(("cpu@worker", "io@worker", "default@worker"), "prefork")
     assert {queue["type"] for queue in status["queues"]} == {"quorum"}
-    output = compose.command("status").stdout
+    output = compose.command("status", group="cluster").stdout
     assert "worker-io" in output
     assert "healthy" in output
 

@@ -132,7 +132,7 @@ def test_scaled_workers_appear_in_flower_and_the_status_and_answer_a_ping(notes:
     eventually(lambda: notes.flower("workers?refresh=1").keys() == NODES, what="both workers in Flower")
     ping = ("inspect", "ping", "--json", f"--timeout={WAIT_TIMEOUT}", f"--destination={','.join(NODES)}")
     assert json.loads(notes.compose("exec", "worker-default", "celery", "-A", "notes", *ping)).keys() == NODES
-    status = json.loads(notes.clusterkit("compose", "status", "--json"))
+    status = json.loads(notes.clusterkit("cluster", "status", "--json"))
     assert {node["name"] for node in status["nodes"]} == NODES
     assert "worker-default-2" in notes.clusterkit("cluster", "logs", "--service", "worker-default")
 

@@ -39,7 +39,6 @@ FIELDS: Final = {
     "cluster status": {**_STATUS, "": f"{_STATUS['']} complete missing probes_ms"},
     "cluster up": _DEPLOYMENT,
     "clusterkit-worker check": _FINDINGS,
-    "compose status": _STATUS,
     "compose up": {"": "changes cluster project release seconds"},
     "failed drop": {"": "dropped file"},
     "failed list": {

@@ -171,7 +171,7 @@ def test_hints_name_commands_and_files_that_exist(tool: Path, tmp_path: Path) ->
         == (ROOT / "docs/howto/compose.md").read_bytes()
     )
     run("sh", "-c", hint.split("`")[1], cwd=tmp_path)
-    assert "next:  clusterkit compose up" in run(command, "compose", "status", cwd=tmp_path, code=13)
+    assert "clusterkit compose up" in run(command, "status", "--cluster", "compose", cwd=tmp_path, code=13)
 
 
 def test_bash_completes_commands_options_and_clusters(tool: Path, tmp_path: Path) -> None:

@@ -15,7 +15,6 @@ from clusterkit.ops.cli.options import (
     AllowMissing,
     Json,
     OwnClusterName,
-    Watch,
     command_group,
 )
 from clusterkit.ops.cli.waiting import locking
@@ -28,7 +27,9 @@ if TYPE_CHECKING:
 
 DEFAULT_CLUSTER = "compose"
 
-commands = command_group("Run the cluster with Docker Compose.")
+commands = command_group(
+    "Run the cluster with Docker Compose.\n\nTo inspect it, use status or logs with --cluster compose."
+)
 
 
 @commands.command()
@@ -80,7 +81,7 @@ def up(
     views.show_probes(done.probes, stdout)
     changes = f"{counted(done.changes, 'container')} started" if done.changes else "no change"
     summary = f"{changes}, {done.seconds:.0f} s, release {done.release}"
-    views.show_up(project.cluster, summary, "compose status", stdout)
+    views.show_up(project.cluster, summary, stdout)
 
 
 @commands.command()
@@ -132,27 +133,6 @@ def export(
     for label, line in lines.items():
         if line:
             print_line(f"{label:10}{line}")
-
-
-@commands.command()
-def status(cluster: OwnClusterName = DEFAULT_CLUSTER, watch: Watch = False, as_json: Json = False) -> None:
-    """Show containers, worker nodes, queues and problems.
-
-    Exits with 7 if there is a problem, or 6 if the broker is unreachable.
-
-    \b
-    Examples:
-      clusterkit compose status
-      clusterkit compose status --watch
-      clusterkit compose status --json | jq '.services[] | {name, state}'
-    """
-    from clusterkit.ops.cli.cluster import status
-    from clusterkit.ops.compose import compose
-
-    if watch:
-        status.watch(lambda: _load(cluster), compose.status_of, as_json=as_json)
-    else:
-        status.print_once(compose.status_of(_load(cluster)), as_json=as_json)
 
 
 @commands.command()

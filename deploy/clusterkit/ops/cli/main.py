@@ -49,7 +49,6 @@ from clusterkit.ops.cli.options import (
     Revoke,
     SkipUnreachable,
     Verbose,
-    Watch,
     Yes,
     command_group,
     load,
@@ -226,7 +225,7 @@ def up(
 @cluster_commands.command("status")
 def show_status(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    watch: Watch = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 3 s until Ctrl-C.")] = False,
     probe: Annotated[
         bool, typer.Option("--probe", help="Instead, send a probe task through each queue of each node.")
     ] = False,
@@ -246,6 +245,7 @@ def show_status(
     Examples:
       clusterkit cluster status
       clusterkit cluster status --watch
+      clusterkit cluster status --cluster compose
       clusterkit cluster status --timeout 0             # report a timeout at once
       clusterkit cluster status --probe --timeout 120   # allow for a backlog
       clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
@@ -254,6 +254,10 @@ def show_status(
     from clusterkit.ops.health import checks
 
     def status_of(loaded: Cluster) -> Status:
+        if loaded.service_backend == "compose":
+            from clusterkit.ops.compose import compose
+
+            return compose.status_of(loaded, deadline=timeout, report=stderr.print)
         found = checks.status_of(loaded, deadline=timeout, report=stderr.print)
         return found if as_json else replace(found, urls=views.page_links(loaded))
 
@@ -262,9 +266,11 @@ def show_status(
             raise BadInputError("--probe cannot be combined with --watch", next_step="remove one of them")
         _probe(cluster, timeout, as_json=as_json)
     elif watch:
-        status.watch(lambda: load_deployed(cluster), status_of, as_json=as_json)
+        status.watch(lambda: load_deployed(cluster, containers=True), status_of, as_json=as_json)
     else:
-        status.print_once(status_of(load_deployed(cluster, ask_source=True)), as_json=as_json)
+        status.print_once(
+            status_of(load_deployed(cluster, containers=True, ask_source=True)), as_json=as_json
+        )
 
 
 cluster_commands.command()(plan.plan)

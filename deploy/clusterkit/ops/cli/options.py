@@ -65,7 +65,6 @@ def _cluster(variable: str | None) -> Any:
 ClusterName = Annotated[str, _cluster("CLUSTER")]
 #: For commands that have their own default cluster and ignore $CLUSTER.
 OwnClusterName = Annotated[str, _cluster(None)]
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 3 s until Ctrl-C.")]
 Verbose = Annotated[bool, typer.Option("--verbose", help="Show every step.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 Finish = Annotated[
@@ -160,7 +159,7 @@ def load(
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
             f"cluster {cluster.name!r} is a Compose project, which this command cannot manage",
-            next_step="use clusterkit compose up, clusterkit compose status or clusterkit compose down",
+            next_step="use clusterkit compose up or clusterkit compose down",
         )
     if cluster.service_backend == "supervisor" and platform.system() != "Linux":
         raise PreflightError(
@@ -206,10 +205,11 @@ def load_deployed(
             if cluster.on_hosts
             else "run the command there, or restore its backup here"
         )
+        group = "compose" if cluster.service_backend == "compose" else "cluster"
         raise NoClusterError(
             f"cluster {cluster.name!r} was never deployed from this checkout",
             next_step=f"if it was deployed from another checkout, {there};"
-            f" for a new cluster: clusterkit cluster up --cluster {name}",
+            f" for a new cluster: clusterkit {group} up --cluster {name}",
         )
     if connects:
         reachability.check(cluster)

@@ -351,7 +351,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
     console.print(table)
     changes = counted(deployed.changes, "change") if deployed.changes else "no change"
     summary = f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}"
-    show_up(cluster, summary, "status", console)
+    show_up(cluster, summary, console)
 
 
 def _answers(probes: Probes, node: NodeStatus) -> str:
@@ -377,23 +377,23 @@ def page_links(cluster: Cluster) -> dict[str, str]:
     return urls.pages(cluster)
 
 
-def show_up(cluster: Cluster, summary: str, status: str, console: Console) -> None:
-    """Print the URLs, a deployment's ``summary`` and next commands, including the command ``status``."""
+def show_up(cluster: Cluster, summary: str, console: Console) -> None:
+    """Print the URLs, a deployment's ``summary`` and next commands."""
     for name, url in page_links(cluster).items():
         _print(console, name, url)
     _print(console, "up", summary, "green")
-    show_next(cluster, status, console)
+    show_next(cluster, console)
 
 
-def show_next(cluster: Cluster, status: str, console: Console) -> None:
-    """Print suggested commands after a deployment. ``status`` is the command that shows the status."""
+def show_next(cluster: Cluster, console: Console) -> None:
+    """Print suggested commands after a deployment."""
     # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
     sample = (_SAMPLE, "[1, 2]") if _SAMPLE in tasks else ("--list",) if tasks else ("TASK",)
     console.print(
         f"next      {cluster.command('submit', *sample)}", markup=False, highlight=False, soft_wrap=True
     )
-    line = f"          {cluster.command('flower')}; {cluster.command(status)}"
+    line = f"          {cluster.command('flower')}; {cluster.command('status')}"
     for name in cluster.exported:  # a deployment cannot update them
         line += f"\n          if {name} is new or has changed: {cluster.export_command(name)}"
     if cluster.root == resources.KIT and not shutil.which("clusterkit"):

@@ -37,6 +37,8 @@ from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rich.console import Console
 
     from clusterkit.ops.build.images import ComposeRelease
@@ -146,7 +148,7 @@ def up(
 
 def _verify(cluster: Cluster, environment: AppEnvironment, progress: Progress, logs: str) -> Probes:
     """Check the worker nodes and the scheduler. ``logs`` is the command that shows their logs."""
-    advice = f"clusterkit compose status; {logs}"
+    advice = f"{cluster.command('cluster status')}; {logs}"
     probes = checks.verify(cluster, progress, lambda _: advice)
     checks.verify_scheduler(cluster, progress, advice)
     _, warnings = rollout.node_status(cluster, environment)
@@ -179,14 +181,22 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
         compose.run("down", "--remove-orphans", *(["--volumes"] if volumes else []))
 
 
-def status_of(cluster: Cluster) -> Status:
+def status_of(cluster: Cluster, *, deadline: float, report: Callable[[str], None]) -> Status:
     """Return the cluster's status. If the broker or result store is down, report container states only.
+
+    ``deadline`` and ``report`` are those of `checks.status_of`.
 
     Raises:
         NoClusterError: The project has never been started.
     """
     project = current(cluster)
-    return checks.status_of(project.cluster, lambda: Hosts(services(project)), read_logs=read_logs)
+    return checks.status_of(
+        project.cluster,
+        lambda: Hosts(services(project)),
+        deadline=deadline,
+        report=report,
+        read_logs=read_logs,
+    )
 
 
 def current(cluster: Cluster) -> Project:
@@ -535,6 +545,6 @@ def _wait_for_members(cluster: Cluster) -> None:
         raise DeployError(
             f"after {_MEMBERS_DEADLINE} s, these queues are still not replicated to all {wanted} brokers:"
             f" {', '.join(lacking())}",
-            next_step="check with `clusterkit compose status` that all brokers are up,"
+            next_step=f"check with `{cluster.command('cluster status')}` that all brokers are up,"
             " then run the command again",
         )

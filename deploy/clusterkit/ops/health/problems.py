@@ -441,11 +441,7 @@ def _unreachable_advice(
             "the store runs, but closed the connection, as it does at its limit of connections:"
             f" {more_connections(cluster)}. For other causes, see `{logs}`"
         )
-    again = (
-        "clusterkit compose status"
-        if cluster.service_backend == "compose"
-        else cluster.command("cluster status", "--timeout", "300")
-    )
+    again = cluster.command("cluster status", "--timeout", "300")
     return f"check this machine's network and load, and the log with `{logs}`, then run `{again}`"
 
 

@@ -42,7 +42,7 @@ def test_suggests_sample_task_only_if_the_app_has_it(inventory: Inventory, task:
     file = cluster_files.cluster_file(cluster, secrets, "producer", {task: None})
     cluster_files.write(file, cluster.state_dir / "client.json")
     output = io.StringIO()
-    views.show_next(cluster, "cluster status", Console(file=output))
+    views.show_next(cluster, Console(file=output))
     assert output.getvalue().splitlines()[0] == f"next      {advised}"
 
 
@@ -104,7 +104,7 @@ def test_prints_no_address_that_is_behind_a_bastion(
     file = cluster_files.cluster_file(cluster, generate(), "producer", {})
     cluster_files.write(file, cluster.state_dir / "client.json")
     output = io.StringIO()
-    views.show_up(cluster, "no change", "cluster status", Console(file=output))
+    views.show_up(cluster, "no change", Console(file=output))
     assert ("https://" in output.getvalue()) is not bool(options)
     assert ("through the bastion" in output.getvalue()) is bool(options)
 

@@ -1,4 +1,4 @@
-"""The output of ``clusterkit cluster status`` and ``clusterkit compose status``: once, or as a live view."""
+"""The output of ``clusterkit cluster status``: once, or as a live view."""
 
 from __future__ import annotations
 
