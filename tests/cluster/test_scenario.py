@@ -208,6 +208,11 @@ def test_a_script_inventory_that_returns_nothing_or_fails_changes_nothing(
 ) -> None:
     with scriptinventory.used(cluster, tmp_path) as script:
         assert up_result(cluster.make("cluster-up", "JSON=1"))["changes"] == 0
+        brokers = json.dumps({"celery_brokers": {"hosts": cluster.model.group("brokers")}})[1:-1]
+        script.write_text(script.read_text().replace(brokers, '"celery_brokers": {"hosts": ["h1"]}'))
+        ben = Operator(cluster.name, cluster.directory).clone(tmp_path / "ben")
+        eventually(lambda: ben.status()["healthy"], what="a new clone uses the deployed brokers")
+        assert "remove h2 from brokers" in ben.run("audit")[1]
         script.write_text("#!/bin/sh\necho {}\n")
         assert "remove h1 from brokers" in cluster.make("cluster-up", "YES=1", code=4).stderr
         script.write_text("#!/bin/sh\nexit 1\n")

@@ -39,7 +39,8 @@ class Operator(LabCluster):
             shutil.copytree(folder, root / folder.relative_to(self.root))
         directory = root / self.directory.relative_to(self.root)
         hosts = directory / "hosts.yml"  # it names the lab's SSH key by a relative path
-        hosts.write_text(hosts.read_text().replace("{{ inventory_dir }}", str(self.directory)))
+        if hosts.exists():
+            hosts.write_text(hosts.read_text().replace("{{ inventory_dir }}", str(self.directory)))
         password = {PASSWORD_VARIABLE: self.password_file.read_text()}
         return Operator(self.name, directory, person=root.name, environment=password)
 
