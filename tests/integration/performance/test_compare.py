@@ -55,11 +55,13 @@ def compare(cluster: LocalCluster, *variables: str, code: int = 0) -> dict[str, 
     ids=["three", "all"],
 )
 def test_all_systems_produce_the_same_results(comparing: LocalCluster, names: tuple[str, ...]) -> None:
-    systems = chosen(names)  # always includes the plain loop
-    found = compare(comparing, "N=6", "KEEP=1", f"ONLY={','.join(names)}")
+    found = compare(comparing, "N=2", "KEEP=1", f"ONLY={','.join(names)}")
     assert found["problems"] == []
-    assert [work["work"] for work in found["works"]] == ["primes", "mandelbrot", "crawl"]
+    sizes = ["primes-short", "primes-medium", "primes-long"]
+    assert [work["work"] for work in found["works"]] == [*sizes, "crawl"]
     for work in found["works"]:
+        is_complete = names or work["work"] in {"primes-medium", "crawl"}
+        systems = chosen(names if is_complete else ("multiprocessing", "ppft", "prefork"))
         assert [measurement["variant"] for measurement in work["measurements"]] == [
             variant.name for variant in systems
         ]
@@ -84,7 +86,7 @@ def test_prints_each_table_before_it_measures_the_next_workload(comparing: Local
         text=True,
         timeout=MAKE_TIMEOUT,
     )
-    assert output.index("count the primes") < output.index("mandelbrot")
+    assert output.index("count the primes") < output.index("primes-medium")
 
 
 def test_kept_cluster_refuses_functions_that_are_not_allowed(comparing: LocalCluster) -> None:

@@ -43,14 +43,13 @@ def compare(
     """Benchmark ten ways to run a workload, such as Celery's pools.
 
     The systems are plain (a loop), threading, multiprocessing, ppft, and the Celery pools prefork, threads,
-    asyncio, gevent, eventlet and solo. The pools run on a separate local cluster, which is stopped
-    afterwards. Writes a report to .cluster/compare/compare/. Exits with 15 if a system fails, or returns
-    results that differ from those of the loop.
+    asyncio, gevent, eventlet and solo. The CPU-bound workload runs with calls of 5, 50 and 500 ms. The pools
+    run on a separate local cluster, which is stopped afterwards. Writes a report to
+    .cluster/compare/compare/. Exits with 15 if a system fails, or its results differ from the loop's.
 
     \b
     Examples:
       clusterkit compare
-      clusterkit compare -n 60      # the long form: steadier figures, in a few minutes
       clusterkit compare --work cpu --only multiprocessing,prefork --repeats 5
       clusterkit compare mymodule:resize --args '["picture.png", 200]'      # the same arguments in every call
       clusterkit compare mymodule:resize --args '[["a.png", 200], ["b.png", 200]]' -n 40   # 40 calls in total

@@ -1,7 +1,8 @@
-"""Draw throughput, CPU time per call and memory as a self-contained SVG, for light and dark themes."""
+"""Draw the gain by size of call, then throughput, CPU time and memory, as SVG for light and dark themes."""
 
 from __future__ import annotations
 
+import math
 import textwrap
 from html import escape
 from typing import TYPE_CHECKING, Final
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 _WIDTH, _NAMES, _GAP, _VALUE = 960, 150, 14, 84
 _ROW, _BAR, _HEAD, _FOOT = 19, 13, 50, 18
 _TOP: Final = 10
+#: The size of the plot of the gain.
+_PLOT_WIDTH, _PLOT_HEIGHT = 500, 200
 _LEGEND: Final = (
     "grey: the plain loop; blue: local pools; green: Celery's pools; line: slowest to fastest round"
 )
@@ -45,13 +48,19 @@ _STYLE: Final = """
 .cmp .title { font-size:14px; font-weight:600 } .cmp .bad { fill:var(--bad) }
 .cmp .plain { fill:var(--plain) } .cmp .local { fill:var(--local) } .cmp .celery { fill:var(--celery) }
 .cmp .servers { fill:var(--ground); fill-opacity:.55 } .cmp .one { stroke:var(--ink); stroke-dasharray:2 3 }
-.cmp .spread { stroke:var(--ink) }
+.cmp .spread { stroke:var(--ink) } .cmp .grid { stroke:var(--line) }
+.cmp .gain path { fill:none; stroke:var(--local) } .cmp .gain.celery path { stroke:var(--celery) }
+.cmp .gain text { fill:inherit }
 """
 
 
 def svg(comparison: Comparison) -> str:
-    """Return the bar chart of `comparison` as SVG."""
+    """Return the charts of `comparison` as SVG."""
     parts, top = [], _TOP
+    sizes = [compared for compared in comparison.works if compared.limit == "cpu"]
+    if len(sizes) > 1:
+        parts.append(_gains(sizes, top))
+        top += _PLOT_HEIGHT + 2 * _HEAD
     for compared in comparison.works:
         parts.append(_work(compared, top))
         top += _HEAD + _ROW * len(compared.measurements) + _FOOT
@@ -67,6 +76,48 @@ def svg(comparison: Comparison) -> str:
         f' aria-label="{escape(label)}"><style>{_STYLE}</style>'
         f'<rect class="ground" width="{_WIDTH}" height="{top + 4}"/>{"".join(parts)}</svg>\n'
     )
+
+
+def _gains(sizes: list[Compared], top: int) -> str:
+    """Plot each system's rate, as a multiple of the plain loop's, against the time of one call."""
+    by_name = [{result.variant: result for result in size.ran if not result.problem} for size in sizes]
+    names = [name for name in by_name[0] if name != PLAIN and all(name in results for results in by_name)]
+    lines = [[(size, results[name]) for size, results in zip(sizes, by_name, strict=True)] for name in names]
+    highest = max([2.0, *(result.spread(size.plain)[1] for line in lines for size, result in line)])
+    bottom, right = top + _HEAD - 14 + _PLOT_HEIGHT, _NAMES + _PLOT_WIDTH
+
+    def x(size: Compared) -> float:
+        first = sizes[0].plain.rate
+        share = math.log(first / size.plain.rate) / math.log(first / sizes[-1].plain.rate)
+        return round(_NAMES + 20 + share * (_PLOT_WIDTH - 60), 1)
+
+    def y(times: float) -> float:
+        return round(bottom - times / highest * _PLOT_HEIGHT, 1)
+
+    title = "CPU-bound calls: the rate as a multiple of the plain loop's, by the time of one call (log scale)"
+    parts = [f'<text class="title" x="4" y="{top + 14}">{title}</text>']
+    for tick in {0, 1, *range(0, int(highest) + 1, math.ceil(highest / 8))}:
+        style, label = ("one", "plain loop: 1x") if tick == 1 else ("grid", f"{tick}x")
+        parts.append(f'<path class="{style}" d="M{_NAMES} {y(tick)}H{right}"/>')
+        parts.append(f'<text x="{_NAMES - 8}" y="{y(tick) + 4}" text-anchor="end">{label}</text>')
+    for size in sizes:
+        label = f"{1000 / size.plain.rate:.0f} ms"
+        parts.append(f'<text x="{x(size)}" y="{bottom + 18}" text-anchor="middle">{label}</text>')
+    for row, line in enumerate(lines):
+        system, key = line[0][1], top + _HEAD + row * _ROW
+        dashes = "6 4" if system.variant == "ppft" else "none"
+        points = " ".join(f"{x(size)} {y(size.times(result))}" for size, result in line)
+        spreads = "".join(  # side by side, so that they do not hide each other
+            "M{} {}V{}".format(x(size) + 3 * (row - 1), *map(y, result.spread(size.plain)))
+            for size, result in line
+        )
+        gains = ", ".join(f"{size.times(result):.1f}x" for size, result in line)
+        parts.append(
+            f'<g class="gain {_colour(system)}"><path d="{spreads}"/>'
+            f'<path d="M{points}M{right + 16} {key}h28" stroke-width="2.5" stroke-dasharray="{dashes}"/>'
+            f'<text x="{right + 52}" y="{key + 4}">{escape(system.title)}: {gains}</text></g>'
+        )
+    return "".join(parts)
 
 
 def _work(compared: Compared, top: int) -> str:

@@ -73,6 +73,10 @@ class Measurement:
         """The average number of CPU cores that the benchmarked system kept busy."""
         return self.processor * self.calls / self.seconds if self.seconds else 0.0
 
+    def spread(self, other: Measurement) -> tuple[float, float]:
+        """Return the lowest and highest ratio of the rate in any round to `other`'s rate in any round."""
+        return min(self.rates) / max(other.rates), max(self.rates) / min(other.rates)
+
 
 @dataclass(frozen=True)
 class Compared:
@@ -95,11 +99,6 @@ class Compared:
     def times(self, result: Measurement) -> float:
         """Return the throughput of `result` as a multiple of the throughput of a plain Python loop."""
         return result.rate / self.plain.rate if self.plain.rate else 0.0
-
-    def spread(self, result: Measurement) -> tuple[float, float]:
-        """Return the lowest and highest `times` that any round of `result` and any of the loop give."""
-        plain = self.plain.rates
-        return min(result.rates) / max(plain), max(result.rates) / min(plain)
 
     @property
     def disturbed(self) -> float:

@@ -86,9 +86,13 @@ def run(
         systems = stack.enter_context(measure.started(variants, setting))
         works = []
         for work in planned:
-            with Progress(_title(len(systems), cores), [work.name], console) as progress:
+            entrants = systems
+            if work.processes_only and not wanted.names:
+                plain, *others = systems
+                entrants = [plain, *(system for system in others if system.variant.kind == "processes")]
+            with Progress(_title(len(entrants), cores), [work.name], console) as progress:
                 progress.start(work.name)
-                works.append(measure.compare(work, systems, setting, progress))
+                works.append(measure.compare(work, entrants, setting, progress))
             show(works[-1])
     compared = Comparison(
         started, cores, wanted.rounds, machine(brokers), tuple(works), summary.paragraphs(works)
@@ -120,9 +124,7 @@ def _paths() -> tuple[str, ...]:
 @contextlib.contextmanager
 def _builtin_workloads(wanted: Wanted, cores: int) -> Iterator[list[Work]]:
     """Yield the built-in workloads. Meanwhile, serve the test website that the crawl workload fetches."""
-    cpu = []
-    if wanted.selection != "io":
-        cpu = workloads.cpu_works(wanted.calls) if wanted.calls else workloads.sized_cpu_works(cores)
+    cpu = [] if wanted.selection == "io" else workloads.cpu_works(cores, wanted.calls)
     if wanted.selection == "cpu":
         yield cpu
         return

@@ -30,7 +30,7 @@ _HEADINGS: Final[dict[Verdict, str]] = {
 
 def verdict(compared: Compared, result: Measurement) -> Verdict:
     """Return how the rate of `result` compares with the plain loop's, whichever rounds are paired."""
-    lowest, highest = compared.spread(result)
+    lowest, highest = result.spread(compared.plain)
     if lowest >= FASTER:
         return "faster"
     return "no gain" if highest <= NO_GAIN else "unclear"
@@ -59,6 +59,13 @@ def sentences(compared: Compared) -> Iterator[str]:
     for kind, heading in _HEADINGS.items():
         if titles := [result.title for result in others if verdict(compared, result) == kind]:
             yield f"{heading}: {', '.join(titles)}."
+    by_name = {result.variant: result for result in others}
+    if (prefork := by_name.get("prefork")) and (local := by_name.get("multiprocessing")):
+        lowest, highest = prefork.spread(local)
+        yield (
+            f"Celery prefork had {prefork.rate / local.rate:.2f} times the rate of multiprocessing"
+            f" ({lowest:.2f} to {highest:.2f} between single rounds)."
+        )
     yield from _overhead(compared, others)
 
 

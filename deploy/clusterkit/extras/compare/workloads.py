@@ -13,12 +13,10 @@ from clusterkit.runtime.errors import BadInputError
 
 Limit = Literal["cpu", "io", "own"]
 
-#: The count of numbers that one call tests for primality, and the first number.
-PRIMES_SPAN, PRIMES_START = 7_000, 100_000
-ROW_ITERATIONS: Final = 1_000
-#: Without N, the plain loop's target seconds for a CPU-bound workload, and the bounds of its number of calls.
-CPU_SECONDS: Final = 0.2
-CPU_CALLS: Final = (12, 64)
+#: The first number that is tested for primality. From here on, the cost of a number barely grows.
+PRIMES_START: Final = 1_000_000
+#: The sizes of the CPU-bound workload: the seconds of one call and, without N, the fewest calls of a round.
+CPU_SIZES: Final = {"short": (0.005, 60), "medium": (0.05, 12), "long": (0.5, 6)}
 #: Without N, the pages of the test site, and the most calls that a system makes to it.
 PAGES, CRAWL_CALLS = 6, 60
 #: The latency of the test site in seconds.
@@ -41,6 +39,8 @@ class Work:
     calls: tuple[tuple[Any, ...], ...]
     most_calls: int = 0
     """If set, a system repeats `calls` once for each of its concurrent calls, up to this total."""
+    processes_only: bool = False
+    """Whether to skip the systems that cannot use a second core, unless the user has named them."""
 
     def calls_for(self, at_once: int) -> tuple[tuple[Any, ...], ...]:
         """Return the calls of one round for a system that runs `at_once` calls concurrently."""
@@ -60,45 +60,25 @@ def own_count(seconds: float) -> int:
     return min(max(round(OWN_SECONDS / max(seconds, 1e-6)), least), most)
 
 
-def cpu_count(seconds: float, cores: int) -> int:
-    """Return how many calls of `seconds` each fill a round, and divide evenly among `cores` processes."""
-    least, most = CPU_CALLS
-    count = max(round(CPU_SECONDS / max(seconds, 1e-6)), least, 2 * cores)
-    return min(math.ceil(count / cores) * cores, most)
+def cpu_works(cores: int, count: int | None) -> list[Work]:
+    """Return the CPU-bound workload in each of `CPU_SIZES`, scaled to the speed of this machine.
 
-
-def sized_cpu_works(cores: int) -> list[Work]:
-    """Return the CPU-bound workloads, each with a number of calls that suits this machine."""
+    A round has `count` calls, or else a number that divides evenly among `cores` processes.
+    """
+    sample = 20_000
+    started = time.thread_time()  # CPU time, so that a busy machine gets the same work
+    comparison.count_primes(PRIMES_START, PRIMES_START + sample)
+    per_second = sample / (time.thread_time() - started)
     works = []
-    for number, sample in enumerate(cpu_works(CPU_CALLS[0])):
-        started = time.thread_time()  # CPU time, so that a busy machine gets the same work
-        for arguments in sample.calls:
-            comparison.invoke(sample.function, arguments)
-        seconds = (time.thread_time() - started) / len(sample.calls)
-        works.append(cpu_works(cpu_count(seconds, cores))[number])
+    for size, (seconds, fewest) in CPU_SIZES.items():
+        span = int(round(per_second * seconds, -1))
+        # The ranges overlap, so that all calls cost the same but their results differ.
+        starts = [PRIMES_START + 100 * call for call in range(count or math.ceil(fewest / cores) * cores)]
+        calls = tuple((start, start + span) for start in starts)
+        what = f"count the primes among {span:,} numbers, about {1000 * seconds:.0f} ms each"
+        function = f"{comparison.__name__}:count_primes"
+        works.append(Work(f"primes-{size}", function, "cpu", what, calls, processes_only=size != "medium"))
     return works
-
-
-def cpu_works(count: int) -> list[Work]:
-    """Return the CPU-bound workloads, with `count` calls each."""
-    name = f"{comparison.__name__}:"
-    starts = (PRIMES_START + PRIMES_SPAN * number for number in range(count))
-    return [
-        Work(
-            "primes",
-            f"{name}count_primes",
-            "cpu",
-            f"count the primes among {PRIMES_SPAN:,} numbers from {PRIMES_START:,} on",
-            tuple((start, start + PRIMES_SPAN) for start in starts),
-        ),
-        Work(
-            "mandelbrot",
-            f"{name}mandelbrot_row",
-            "cpu",
-            f"a row of {comparison.ROW_PIXELS} points of the Mandelbrot set, {ROW_ITERATIONS} iterations",
-            tuple((row, count, ROW_ITERATIONS) for row in range(count)),
-        ),
-    ]
 
 
 def crawl(site: str, count: int | None) -> Work:

@@ -20,21 +20,11 @@ if TYPE_CHECKING:
 
 #: Seconds to wait for a page.
 PAGE_TIMEOUT: Final = 30.0
-#: The pixels per row of the Mandelbrot set, and the region of the complex plane.
-ROW_PIXELS: Final = 640
-LEFT, WIDTH, HEIGHT = -2.2, 3.2, 2.4
 
 
 def count_primes(start: int, stop: int) -> int:
     """Count the primes p with ``start`` <= p < ``stop`` by trial division."""
     return sum(1 for number in range(max(start, 2), stop) if _is_prime(number))
-
-
-def mandelbrot_row(row: int, rows: int, iterations: int) -> list[int]:
-    """Return the escape time, up to `iterations`, of each point in row `row` of `rows`."""
-    imaginary = HEIGHT / 2 - HEIGHT * row / rows
-    step = WIDTH / ROW_PIXELS
-    return [_escape_time(LEFT + step * column, imaginary, iterations) for column in range(ROW_PIXELS)]
 
 
 def read_page(url: str) -> dict[str, Any]:
@@ -106,15 +96,6 @@ def _is_prime(number: int) -> bool:
             return False
         divisor += 1
     return True
-
-
-def _escape_time(real: float, imaginary: float, iterations: int) -> int:
-    x = y = 0.0
-    for iteration in range(iterations):
-        x, y = x * x - y * y + real, 2 * x * y + imaginary
-        if x * x + y * y > 4.0:  # noqa: PLR2004 - the squared escape radius
-            return iteration
-    return iterations
 
 
 class _Reader(HTMLParser):

@@ -7,6 +7,7 @@ import csv
 import itertools
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -127,6 +128,7 @@ def test_the_summary_describes_the_measurements() -> None:
     assert "CPU-bound" in text
     assert "Faster than the plain loop in every round: multiprocessing, Celery prefork." in text
     assert "Little or no gain in any round: threading, Celery gevent." in text
+    assert "Celery prefork had 0.98 times the rate of multiprocessing (0.96 to 1.00 between" in text
     assert "Celery prefork used 0.7 to 1.3 ms more CPU per call than the plain loop" in text
 
 
@@ -183,11 +185,30 @@ def test_the_table_shows_the_slowest_and_the_fastest_round() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "cores", "count"),
-    [(0.01, 2, 20), (0.01, 3, 21), (1.0, 2, 12), (0.01, 16, 32), (0.0, 128, 64)],
+    ("cores", "count", "calls"), [(2, None, [60, 12, 6]), (8, None, [64, 16, 8]), (2, 5, [5, 5, 5])]
 )
-def test_sizes_a_cpu_workload_to_the_speed_and_the_cores(seconds: float, cores: int, count: int) -> None:
-    assert workloads.cpu_count(seconds, cores) == count
+def test_the_cpu_workload_has_three_sizes_whose_calls_divide_among_the_cores(
+    cores: int, count: int | None, calls: list[int]
+) -> None:
+    works = workloads.cpu_works(cores, count)
+    assert [len(work.calls) for work in works] == calls
+    (short,), (medium,), (long,) = ({stop - start for start, stop in work.calls} for work in works)
+    assert (medium / short, long / medium) == pytest.approx((10, 10), rel=0.1)
+
+
+def test_the_chart_plots_the_gain_of_each_system_that_ran_at_every_size() -> None:
+    short = (measurement("plain", 0.5), measurement("ppft", 0.3), measurement("prefork", 1.0))
+    long = (
+        measurement("plain", 50),
+        measurement("ppft", 0.0, problem="timed out"),
+        measurement("prefork", 26),
+        measurement("gevent", 51),
+    )
+    works = (Compared("short", "cpu", "", short), Compared("long", "cpu", "", long))
+    root = ET.fromstring(chart.svg(replace(QUIET, works=works)))  # noqa: S314 - made here
+    lines = ["".join(element.itertext()) for element in root if "gain" in element.get("class", "")]
+    assert lines == ["Celery prefork: 0.5x, 1.9x"]
+    assert {"5 ms", "500 ms"} <= set(root.itertext())
 
 
 def test_the_crawl_grows_with_the_concurrency_unless_its_size_is_given() -> None:
@@ -269,8 +290,6 @@ def test_fewer_results_than_the_plain_loops_are_a_problem() -> None:
 
 def test_the_builtin_workloads_compute_correct_results() -> None:
     assert comparison.count_primes(0, 100) == 25
-    row = comparison.mandelbrot_row(50, 100, 60)
-    assert (len(row), max(row), min(row) < 5) == (comparison.ROW_PIXELS, 60, True)
     assert 'href="/0"' in page(3, 4)
 
 
@@ -291,7 +310,7 @@ def test_the_worker_calls_nothing_that_make_compare_has_not_allowed(
 
 def test_the_async_versions_of_the_workloads_return_the_same_results() -> None:
     with Child("site", "0", "3") as site:
-        for work in (workloads.crawl(site.read_line(120), 3), workloads.cpu_works(1)[0]):
+        for work in (workloads.crawl(site.read_line(120), 3), workloads.cpu_works(1, 1)[0]):
             call = work.function, work.calls[0]
             assert asyncio.run(comparison.invoke_async(*call)) == comparison.invoke(*call)
 
