@@ -229,6 +229,7 @@ def _serving(name: str, wanted: WorkerNode, replies: list[NodeStatus]) -> NodeSt
     own = [reply for reply in replies if reply.name == name]
     if not own:
         return NodeStatus(name, wanted.pool, 0, wanted.queues, 0, 0, 0, 0, UNRESPONSIVE)
+    own.sort(key=lambda reply: reply.pool != wanted.pool)  # the old worker may still list its queues
     node = min(own, key=lambda reply: (list(reply.queues) != sorted(wanted.queues), not reply.queues))
     problem = ""
     if node.pool != wanted.pool:
