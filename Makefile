@@ -17,7 +17,7 @@ COMMANDS := cluster-up submit flower compare cluster-destroy
 help: ## List the targets. `./clusterkit --help` lists all commands.
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
 
-cluster-up: ## Deploy or update the cluster, then run a health check [CLUSTER=local].
+cluster-up: ## Deploy or update the cluster, then run a health check [CLUSTER=local POOL=].
 submit: ## Submit a task and print its result [TASK= ARGS= LIST=no].
 flower: ## Show Flower's address [PASSWORDS=no OPEN=no].
 compare: ## Compare threading, multiprocessing, Parallel Python and Celery's pools.

@@ -60,13 +60,17 @@ def test_a_new_broker_starts_once_before_the_import_and_gets_its_queues_after_it
     assert re.findall(rf"(?:ok|changed) +localhost: .*({'|'.join(steps)})", log) == steps
 
 
-def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:
+def healthy_nodes(cluster: LocalCluster) -> Any:
     def nodes_if_healthy() -> Any:
         command = [str(BIN / "clusterkit"), "cluster", "status", "--json", f"--cluster={cluster.directory}"]
         done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=False)
         return done.returncode == 0 and json.loads(done.stdout)["nodes"]
 
-    nodes = eventually(nodes_if_healthy, what="the cluster is healthy", cluster=cluster)
+    return eventually(nodes_if_healthy, what="the cluster is healthy", cluster=cluster)
+
+
+def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:
+    nodes = healthy_nodes(cluster)
     assert {node["pool"]: node["queues"] for node in nodes} == {
         pool: [queue] for pool, queue in QUEUES.items()
     }
@@ -76,3 +80,19 @@ def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) 
 def test_submit_prints_the_result_from_the_pool(cluster: LocalCluster, pool: str) -> None:
     task = ("TASK=tasks.hello.add", "ARGS=[1, 2]", f"QUEUE={QUEUES[pool]}", f"TIMEOUT={WAIT_TIMEOUT}")
     assert cluster.make("submit", *task).stdout.strip() == "3"
+
+
+def test_pool_overrides_every_node_until_a_plain_up(cluster: LocalCluster) -> None:
+    def pools(table: str) -> dict[str, str]:
+        return dict(re.findall(r"(?m)^(\w+)@localhost +(\w+)", table))
+
+    done = cluster.make("cluster-up", "POOL=threads")
+    assert "--pool threads overrides every node's pool" in done.stderr
+    assert pools(done.stdout) == dict.fromkeys(QUEUES, "threads")
+    assert {node["pool"] for node in healthy_nodes(cluster) if not node["retiring"]} == {"threads"}
+    task = ("TASK=tasks.hello.add", "ARGS=[1, 2]", f"TIMEOUT={WAIT_TIMEOUT}")
+    assert cluster.make("submit", *task).stdout.strip() == "3"
+    done = cluster.make("cluster-up")
+    assert "--pool" not in done.stderr
+    assert pools(done.stdout) == {pool: pool for pool in QUEUES}
+    assert {node["pool"] for node in healthy_nodes(cluster) if not node["retiring"]} == set(QUEUES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -159,6 +159,10 @@ def preflight(
 @locking
 def up(
     cluster: ClusterName = DEFAULT_CLUSTER,
+    pool: Annotated[
+        Literal["prefork", "threads", "gevent", "eventlet"] | None,
+        typer.Option(help="Try this pool on every worker node of a local cluster, until the next `up`."),
+    ] = None,
     bundle: Annotated[
         Path | None,
         typer.Option(exists=True, dir_okay=False, help="Package bundle for hosts without a mirror."),
@@ -186,6 +190,7 @@ def up(
     \b
     Examples:
       clusterkit cluster up
+      clusterkit cluster up --pool gevent
       clusterkit cluster up --cluster lab
       clusterkit cluster up --cluster ~/inventories/production
       clusterkit cluster up --cluster lab --bundle .cluster/bundles/trixie.tar   # made by clusterkit bundle
@@ -193,12 +198,13 @@ def up(
     """
     from clusterkit.ops.cli import views
     from clusterkit.ops.config import monitoring
+    from clusterkit.ops.inventory.loader import POOL_FILE
     from clusterkit.ops.operations.deploy import up
     from clusterkit.ops.operations.release import rollout
     from clusterkit.ops.remote import timings
     from clusterkit.ops.state.records import drain_marks
 
-    loaded = load_changed(cluster, change_server, yes=yes)
+    loaded = load_changed(cluster, change_server, yes=yes, pool=pool or "")
     options = up.Options(
         bundle=bundle,
         full=full,
@@ -209,6 +215,10 @@ def up(
         verbose=verbose,
     )
     done = up.up(loaded, stderr, options)
+    if pool:
+        (loaded.state_dir / POOL_FILE).write_text(pool, encoding="utf-8")
+    else:
+        (loaded.state_dir / POOL_FILE).unlink(missing_ok=True)
     if nobody := monitoring.tells_nobody(loaded):
         print_warnings(f"{nobody}: {monitoring.ADD_RECEIVER}")
     if as_json:

@@ -101,7 +101,7 @@ ChangeServer = Annotated[
 ]
 
 
-def load_changed(name: str, accepted: list[str] | None, *, yes: bool) -> Cluster:
+def load_changed(name: str, accepted: list[str] | None, *, yes: bool, pool: str | None = None) -> Cluster:
     """Like `load`, but use the hosts that `hosts_from` has now, and not the deployed ones.
 
     Of the servers, only the ``accepted`` ones may change. Other losses need ``yes`` or a confirmation.
@@ -113,7 +113,7 @@ def load_changed(name: str, accepted: list[str] | None, *, yes: bool) -> Cluster
             steps = "\n  ".join(["hosts_from differs from the deployed hosts. A deployment will:", *changes])
             confirm_steps(steps, "removing a host or changing its address needs your confirmation", yes=yes)
 
-    return load(name, compare=follow)
+    return load(name, compare=follow, pool=pool)
 
 
 def _warn_of_source(cluster: Cluster, *, always: bool = False) -> None:
@@ -128,6 +128,7 @@ def load(
     containers: bool = False,
     secrets: bool = True,
     compare: Callable[[Cluster], None] = _warn_of_source,
+    pool: str | None = None,
 ) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `host drain` has stopped.
 
@@ -135,6 +136,7 @@ def load(
 
     If ``secrets`` is true, update this machine's connection settings from the vault file and the hosts.
     ``compare`` is called for a cluster that has `hosts_from`, once the deployed hosts are known.
+    `loader.load` describes ``pool``.
     """
     from clusterkit.ops.inventory import loader
     from clusterkit.ops.remote import reachability
@@ -144,7 +146,7 @@ def load(
     from clusterkit.ops.state.sharing import shared
 
     project_root.check_owns(ROOT, name)
-    cluster = loader.load(name, ROOT)
+    cluster = loader.load(name, ROOT, pool=pool)
     loaded[:] = [cluster]
     identity.check_inventory(cluster)
     if cluster.on_hosts:

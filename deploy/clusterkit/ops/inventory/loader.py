@@ -24,7 +24,7 @@ from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS, HostSource
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
 from clusterkit.runtime import __version__
-from clusterkit.runtime.errors import NoClusterError
+from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -39,6 +39,8 @@ SECRETS_FILE: Final = "secrets.yml"
 VAULT_FILE: Final = project_root.VAULT_FILE
 #: In the state directory: the changes made by `worker scale` (`state.scale_marks`).
 SCALE_FILE: Final = "scale.json"
+#: In the state directory: the pool that `cluster up --pool` has deployed.
+POOL_FILE: Final = "pool"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
 #: File name suffixes that Ansible ignores in an inventory directory (its REJECT_EXTS and defaults).
@@ -53,13 +55,14 @@ _IN_SOURCE: Final = "has no effect with `hosts_from`: move it to the inventory t
 _KNOWN_ENTRIES = (HOSTS_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
 
-def load(cluster: str | Path, root: Path, original: Path | None = None) -> Cluster:
+def load(cluster: str | Path, root: Path, original: Path | None = None, pool: str | None = None) -> Cluster:
     """Load and validate an inventory of the project ``root``.
 
     ``cluster`` is a directory name in `deploy/clusters/` or the path of an inventory directory. Settings come
     from group_vars/all.yml, or from the files in group_vars/all/ in name order. As in Ansible, a later file
     replaces a whole top-level key. For a temporary copy of an inventory, ``original`` is the directory that
-    its relative paths start from.
+    its relative paths start from. ``pool`` overrides the pool of every worker node: "" overrides nothing, and
+    None keeps the override that is deployed.
 
     Raises:
         NoClusterError: The inventory does not exist.
@@ -67,7 +70,7 @@ def load(cluster: str | Path, root: Path, original: Path | None = None) -> Clust
     """
     root = root.resolve()
     directory = _find(cluster, root)
-    reader = _Loader(directory, root, original or directory)
+    reader = _Loader(directory, root, original or directory, pool)
     try:
         return reader.load()
     except InventoryError:
@@ -138,7 +141,8 @@ def _find(cluster: str | Path, root: Path) -> Path:
 
 
 class _Loader:
-    def __init__(self, directory: Path, root: Path, original: Path) -> None:
+    def __init__(self, directory: Path, root: Path, original: Path, pool: str | None = None) -> None:
+        self.pool = pool
         self.directory = directory
         self.original = original
         self.root = root
@@ -345,6 +349,7 @@ class _Loader:
         if self.derivation and "workers" in rules.unneeded_groups(self.raw):
             self._add([(("queues",), "is required if all worker nodes are external: list the app's queues")])
         self._keep_scaled(written)
+        self._override_pool(written)
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
         except ValidationError as error:
@@ -383,6 +388,23 @@ class _Loader:
                     f"is overridden: {mark['who']} scaled this node to {size}. Write {size} here, or"
                     " change it with clusterkit worker scale",
                 )
+
+    def _override_pool(self, written: rules.RawSettings) -> None:
+        """Apply `cluster up --pool` to the raw settings, so that they are validated with that pool."""
+        pool, file = self.pool, self.state_dir / POOL_FILE
+        if pool is None and file.exists():
+            pool = file.read_text(encoding="utf-8")
+        if not pool:
+            return
+        if self.raw.get("service_backend") != "supervisor":
+            raise BadInputError(
+                f"--pool is only for a local cluster, and {self.directory.name!r} is not one",
+                next_step=f"set `pool: {pool}` in the inventory's `worker_nodes` (docs/howto/pools.md)",
+            )
+        for _, node in written.nodes():
+            node["pool"] = pool
+        message = f"--pool {pool} overrides every node's pool, until the next `cluster up` without it"
+        self._warn(("worker_nodes",), message)
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:
         home = raw.get("home", f".cluster/{self.directory.name}")

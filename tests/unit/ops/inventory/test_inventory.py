@@ -24,7 +24,7 @@ from clusterkit.ops.inventory.model import (
     WorkerNode,
 )
 from clusterkit.ops.inventory.schema import descriptions
-from clusterkit.runtime.errors import NoClusterError
+from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -54,6 +54,20 @@ def test_defaults_are_filled_in(inventory: Inventory) -> None:
     )
     assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (10_000, None)
     assert cluster.warnings == ()
+
+
+def test_a_pool_override_is_validated_and_needs_a_local_cluster(inventory: Inventory) -> None:
+    with pytest.raises(BadInputError, match="--pool is only for a local cluster"):
+        load("test", inventory.root, pool="gevent")
+    local = ROOT / "deploy/clusters/local"
+    inventory.hosts((local / "hosts.yml").read_text())
+    inventory.write(
+        "celery_app: tasks.app:app\nservice_backend: supervisor\n"
+        "worker_nodes: [{name: cpu, max_tasks_per_child: 5}]\n"
+    )
+    assert load("test", inventory.root, pool="prefork").worker_nodes[0].max_tasks_per_child == 5
+    with pytest.raises(InventoryError, match="requires the prefork pool, but this node uses gevent"):
+        load("test", inventory.root, pool="gevent")
 
 
 ONE_HOST = "".join(

@@ -32,7 +32,7 @@ def plan(
     """
     from clusterkit.ops.operations.deploy import plan
 
-    loaded = load_changed(cluster, change_server, yes=True)
+    loaded = load_changed(cluster, change_server, yes=True, pool="")
     planned = plan.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(planned)
