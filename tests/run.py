@@ -115,8 +115,8 @@ def _provide_packages() -> None:
         _install("chromium", "the tests of Flower's pages")
     if not Path("/usr/lib/postgresql").exists():
         _install("postgresql", "the tests of a Django project")
-    if not (shutil.which("jq") and shutil.which("curl")):
-        _install("jq curl", "the test of a documented hook")
+    if not all(map(shutil.which, ("jq", "curl", "gpg", "gpg-agent"))):
+        _install("jq curl gpg gpg-agent", "the tests of a documented hook and of a signed apt repository")
     if not shutil.which("nft"):
         _install("nftables", "the test of the firewall rules")
     if not Path("/usr/sbin/haproxy").exists():

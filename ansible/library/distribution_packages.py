@@ -18,11 +18,13 @@ Options:
     upgrade: The package to inspect, fetch or upgrade.
     bundle: The directory of an offline bundle, used as the only apt source. A bundle with the operator's own
         packages, or that names a source, is added to the host's sources instead. Its `series` (package ->
-        release series, such as 4.2) limits the versions.
+        release series, such as 4.2) limits the versions. With `platforms` (release and processor -> sources),
+        the host's entry is the source, and must be signed by `key` (its `url` and `fingerprint`).
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import json
@@ -64,6 +66,9 @@ _NO_REPOSITORY = re.compile(
     r"Could not resolve|Temporary failure resolving|Could not connect|Connection (failed|timed out|refused)"
     r"|Network is unreachable|Failed to fetch|Unable to locate package|No installation candidate"
 )
+#: OpenPGP packet tags: a primary key, and its signatures, user IDs and subkeys.
+_PRIMARY_KEY = 6
+_KEY_PACKETS = {_PRIMARY_KEY, 2, 13, 14}
 _POLL = 1.0
 #: Number of output lines shown for a failed command.
 _TAIL = 25
@@ -199,6 +204,8 @@ def bundle_configuration(bundle: Path) -> Path:
         PackagesError: The bundle was built for another distribution release or architecture.
     """
     metadata = bundle_metadata(str(bundle))
+    if "platforms" in metadata:
+        return additional_configuration(bundle, signed_source(bundle, metadata["platforms"], metadata["key"]))
     if "source" in metadata:
         return additional_configuration(bundle, metadata["source"])
     here = {"release": release_name(), "architecture": architecture()}
@@ -210,6 +217,67 @@ def bundle_configuration(bundle: Path) -> Path:
         )
     # The control machine has already verified the signatures.
     return exclusive_configuration(bundle, f"deb [trusted=yes] file:{bundle} ./\n")
+
+
+def signed_source(bundle: Path, platforms: Mapping[str, list[str]], key: Mapping[str, str]) -> str:
+    """Return this host's apt entries, which trust only `key`. Download the key into `bundle`, once.
+
+    Raises:
+        PackagesError: The host is not supported, the download failed, or it is not exactly the pinned key.
+    """
+    here = f"{release_name()} {os.uname().machine}"
+    if here not in platforms:
+        raise PackagesError(f"the repository does not support {here}, only {', '.join(platforms)}")
+    keyring, download = bundle / f"{key['fingerprint']}.gpg", bundle / "key.asc"
+    if not keyring.exists():
+        download.unlink(missing_ok=True)
+        # apt's own downloader, because the host may have a proxy for apt only.
+        command = ["/usr/lib/apt/apt-helper", "download-file", key["url"], str(download)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise PackagesError(f"cannot download the signing key {key['url']}", done.stderr)
+        packets, fingerprints = read_keys(download.read_text(encoding="ascii", errors="replace"))
+        if fingerprints != [key["fingerprint"]]:
+            actual = ", ".join(fingerprints) or "no valid key"
+            raise PackagesError(f"{key['url']} must have only the key {key['fingerprint']}, but has {actual}")
+        replace(keyring, packets, 0o644)
+    return "\n".join(f"deb [arch={architecture()} signed-by={keyring}] {entry}" for entry in platforms[here])
+
+
+def read_keys(armored: str) -> tuple[bytes, list[str]]:
+    """Return the packets of an ASCII-armored key file, and the fingerprints of its primary keys.
+
+    A file that is damaged, or has other packets than those of public keys, has no fingerprints. Hosts need
+    not have gpg, so this follows RFC 9580: sections 4.2 (packet headers) and 5.5.4.2 (fingerprints).
+    """
+    blocks = re.findall(r"^-----BEGIN PGP .*?\n\s*\n(.*?)^[=-]", armored, re.MULTILINE | re.DOTALL)
+    fingerprints = []
+    try:
+        packets = rest = b"".join(base64.b64decode(block) for block in blocks)
+        while rest:
+            tag, start, length = packet_header(rest)
+            body, rest = rest[start : start + length], rest[start + length :]
+            if tag not in _KEY_PACKETS or len(body) != length:
+                return b"", []
+            if tag == _PRIMARY_KEY:
+                digest = hashlib.sha1(b"\x99" + length.to_bytes(2, "big") + body)  # noqa: S324
+                fingerprints.append(digest.hexdigest().upper())
+    except (ValueError, IndexError, OverflowError):
+        return b"", []
+    return packets, fingerprints
+
+
+def packet_header(data: bytes) -> tuple[int, int, int]:
+    """Return the tag of the first OpenPGP packet in `data`, and the offset and length of its body."""
+    first, second = data[:2]
+    if first >> 6 == 0b10:  # noqa: PLR2004 - the legacy format
+        start = 1 + (1, 2, 4)[first & 3]
+        return first >> 2 & 15, start, int.from_bytes(data[1:start], "big")
+    if second < 192:  # noqa: PLR2004
+        return first - 192, 2, second
+    if second < 224:  # noqa: PLR2004
+        return first - 192, 3, (second - 192 << 8) + data[2] + 192
+    raise ValueError("a key has no packets of partial length, or of more than 8 kB")
 
 
 def exclusive_configuration(directory: Path, sources_list: str) -> Path:
@@ -397,6 +465,8 @@ def flush_system(apt: Apt) -> None:
 def failure_message(error: PackagesError, missing: list[str], bundle: str) -> str:
     """Return the error message for a failed installation, with advice if the cause is recognized."""
     text = f"cannot install {', '.join(missing)}: {error}"
+    if "platforms" in bundle_metadata(bundle):
+        return f"{text}. Check `rabbitmq_series` and the network, or set another `rabbitmq_packages`"
     if "source" in bundle_metadata(bundle):
         return f"{text}. Check the address and the signing key in `rabbitmq_packages`, and `rabbitmq_series`"
     if isinstance(error, UnknownPackageError) and not bundle:

@@ -10,6 +10,7 @@ Options:
     memory_free_mb: Not checked if the cluster is running.
     clock_tolerance: The maximum clock skew in seconds, or 0 for no check. The action plugin measures the
         skew and passes it as `clock_ahead`.
+    rabbitmq_platforms: If not empty, the host must be one of these, such as "trixie x86_64".
     variables_file, *_variable, *_command: Used only in messages. In `destroy_command`, `{cluster}` is
         replaced by the other cluster's name.
 
@@ -301,6 +302,15 @@ def check_systemd() -> Iterator[Problem]:
         yield Problem(what, "use a supported release")
 
 
+def check_rabbitmq_platform(host: Host, supported: list[str]) -> Iterator[Problem]:
+    """Yield a problem if RabbitMQ's repositories have no packages for this release and processor."""
+    here = f"{os_release().get('VERSION_CODENAME')} {os.uname().machine}"
+    if supported and here not in supported:
+        what = f"`rabbitmq_packages: upstream` does not support {here}, only {', '.join(supported)}"
+        advice = f"{host.set_variable('rabbitmq_packages')} to another source, or remove that key"
+        yield Problem(what, advice, "rabbitmq_packages")
+
+
 def check_firewall(host: Host) -> Iterator[Problem]:
     """Yield a problem if the kernel does not support nftables."""
     what = kernel_problem()
@@ -512,6 +522,7 @@ def find_problems(options: Mapping[str, Any], host: Host, missing: list[str]) ->
     return [
         *check_python(options["python_version"], sys.version_info[:2]),
         *check_packages(missing),
+        *check_rabbitmq_platform(host, options["rabbitmq_platforms"]),
         *check_home(host, options["disk_free_mb"]),
         *check_writable(options["writable"], options["writable_user"]),
         *check_devices(host, options["devices"]),
@@ -565,6 +576,7 @@ def main() -> None:
             "clock_tolerance": {"type": "int", "default": 0},
             "clock_ahead": {"type": "float", "default": 0},
             "cluster": {"type": "str", "default": ""},
+            "rabbitmq_platforms": {"type": "list", "elements": "str", "default": []},
             "firewall": {"type": "bool", "default": False},
         },
         supports_check_mode=True,

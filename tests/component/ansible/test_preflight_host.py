@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from clusterkit.ops.config import broker_packages
 from tests.support.servers.ports import free_ports
 
 preflight_host = importlib.import_module("preflight_host")
@@ -326,6 +327,22 @@ def test_systemd_backend_requires_supported_release(
         problem.what for problem in preflight_host.check_systemd() if "the kit supports" in problem.what
     ]
     assert [what.rpartition("this host is ")[2] for what in problems] == ([named] if named else [])
+
+
+@pytest.mark.parametrize(
+    ("release", "machine", "refused"),
+    [("noble", "x86_64", False), ("noble", "aarch64", True), ("forky", "x86_64", True)],
+)
+def test_refuses_a_platform_without_upstream_packages(
+    preflight: Preflight, monkeypatch: pytest.MonkeyPatch, release: str, machine: str, refused: bool
+) -> None:
+    monkeypatch.setattr(preflight_host, "os_release", lambda: {"VERSION_CODENAME": release})
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "h1", "6", "1", machine)))
+    problems = preflight(rabbitmq_platforms=list(broker_packages.PLATFORMS))["problems"]
+    assert [f"does not support {release} {machine}" in problem["what"] for problem in problems] == (
+        [True] if refused else []
+    )
+    assert preflight()["problems"] == []
 
 
 def test_reports_a_device_that_is_missing_or_no_character_device(preflight: Preflight) -> None:

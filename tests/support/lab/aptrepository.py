@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 import textwrap
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from email.utils import formatdate
 from pathlib import Path
 
@@ -57,10 +57,9 @@ def build(directory: Path) -> None:
     images.docker("run", "--rm", *mounts, *command, deadline=images.BUILD_DEADLINE)
 
 
-def sign(directory: Path) -> str:
-    """Sign the repository in ``directory`` with a new key, and return the public key in ASCII armor."""
-    index = (directory / "Packages").read_bytes()
-    checksum = f"{hashlib.sha256(index).hexdigest()} {len(index)} Packages"
+@contextlib.contextmanager
+def new_key(algorithm: str = "ed25519") -> Iterator[Callable[..., str]]:
+    """Yield a function that runs gpg with a new key, and returns its output. ``text`` is its input."""
     with tempfile.TemporaryDirectory() as home:
 
         def gpg(*arguments: str, text: str = "") -> str:
@@ -68,12 +67,44 @@ def sign(directory: Path) -> str:
             return subprocess.check_output(command, input=text, text=True)
 
         try:
-            gpg("--quick-generate-key", "lab@example.org", "ed25519")
-            release = f"Date: {formatdate(usegmt=True)}\nSHA256:\n {checksum}\n"
-            (directory / "InRelease").write_text(gpg("--clearsign", text=release))
-            return gpg("--armor", "--export")
+            gpg("--quick-generate-key", "lab@example.org", algorithm)
+            yield gpg
         finally:
             subprocess.run(["gpgconf", "--homedir", home, "--kill", "gpg-agent"], check=False)
+
+
+def release(directory: Path, index: str, fields: str = "") -> str:
+    """Return the unsigned Release file of ``directory``, with the checksum of its file ``index``."""
+    content = (directory / index).read_bytes()
+    checksum = f"{hashlib.sha256(content).hexdigest()} {len(content)} {index}"
+    return f"{fields}Date: {formatdate(usegmt=True)}\nSHA256:\n {checksum}\n"
+
+
+def sign(directory: Path) -> str:
+    """Sign the repository in ``directory`` with a new key, and return the public key in ASCII armor."""
+    with new_key() as gpg:
+        (directory / "InRelease").write_text(gpg("--clearsign", text=release(directory, "Packages")))
+        return gpg("--armor", "--export")
+
+
+def publish(directory: Path, suite: str, gpg: Callable[..., str]) -> None:
+    """Index and sign the packages in ``directory``/pool, with the component `main` of ``suite``."""
+    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    folder, index = directory / "dists" / suite, f"main/binary-{architecture}/Packages"
+    (folder / index).parent.mkdir(parents=True, exist_ok=True)
+    with (folder / index).open("w") as file:
+        for package in sorted(directory.glob("pool/*.deb")):
+            content = package.read_bytes()
+            file.write(subprocess.check_output(["dpkg-deb", "--field", package], text=True))
+            file.write(f"Filename: pool/{package.name}\nSize: {len(content)}\n")
+            file.write(f"SHA256: {hashlib.sha256(content).hexdigest()}\n\n")
+    fields = f"Codename: {suite}\nComponents: main\nArchitectures: {architecture}\n"
+    (folder / "InRelease").write_text(gpg("--clearsign", text=release(folder, index, fields)))
+
+
+def fingerprint(gpg: Callable[..., str]) -> str:
+    """Return the fingerprint of a `new_key`, as gpg computes it."""
+    return gpg("--with-colons", "--fingerprint").partition("fpr:::::::::")[2][:40]
 
 
 def source(url: str, key: str) -> str:

@@ -8,9 +8,9 @@ app_source: tasks
 # Networks that may submit tasks or open Flower. Operators are always allowed.
 client_networks: [192.0.2.0/24]
 
-# The distributions' RabbitMQ has known vulnerabilities. Put the .deb of 4.3.8 or a later 4.3 into a folder, and name it
-# here before you admit clients (docs/howto/advisories.md).
-# rabbitmq_packages: packages/rabbitmq
+# The distributions' RabbitMQ has known vulnerabilities. Before the first deployment, select RabbitMQ's own
+# repositories (docs/howto/brokers.md#install-a-newer-rabbitmq).
+# rabbitmq_packages: upstream
 
 # Networks of the people and CI jobs that connect directly. Commands from elsewhere use SSH.
 # operator_networks: [198.51.100.0/24]

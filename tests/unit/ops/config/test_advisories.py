@@ -30,7 +30,7 @@ def warnings(
     ("package", "version", "expected"),
     [
         (RABBITMQ, "4.0.5-6+deb13u2", "RabbitMQ 4.0.5 has known vulnerabilities: CVE-2026-66079 (a client"),
-        (RABBITMQ, "4.0.20", ": CVE-2026-57217. Next: set `rabbitmq_packages` to RabbitMQ's apt repository"),
+        (RABBITMQ, "4.0.20", ": CVE-2026-57217. Next: set `rabbitmq_packages` to `upstream`"),
         (RABBITMQ, "4.0.5", 'set `rabbitmq_series` to "4.2", then "4.3", and'),
         (RABBITMQ, "4.2.9", 'set `rabbitmq_series` to "4.3", and'),
         (RABBITMQ, "4.3.6", "fixed upstream in 4.3.8"),

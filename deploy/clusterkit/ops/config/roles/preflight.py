@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import host_requirements
+from clusterkit.ops.config import broker_packages, host_requirements
 from clusterkit.ops.config.roles import worker
+from clusterkit.ops.inventory.model import UPSTREAM
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -18,6 +19,7 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
     """Return the role's data by host."""
     ports, writable = host_requirements.ports(cluster), host_requirements.writable(cluster)
     packages = host_requirements.preflight_packages(cluster)
+    upstream_hosts = cluster.group("brokers") if cluster.rabbitmq_packages == UPSTREAM else ()
     return {
         host: {
             "home": str(cluster.home),
@@ -30,6 +32,7 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
             "devices": sorted({path for node in cluster.nodes_on(host) for path in node.needed_devices}),
             "clock_tolerance": _CLOCK_TOLERANCE if cluster.on_hosts else 0,
             "firewall": cluster.on_hosts and cluster.firewall,
+            "rabbitmq_platforms": list(broker_packages.PLATFORMS) if host in upstream_hosts else [],
             # For the messages.
             "variables_file": cluster.ports_place,
             "address_variable": "cluster_address" if cluster.on_hosts else "bind_address",

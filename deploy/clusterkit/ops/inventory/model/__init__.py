@@ -8,7 +8,7 @@ from clusterkit.ops.inventory.model.app import AppSource, app_source
 from clusterkit.ops.inventory.model.cluster import GROUPS, STOP_MARGIN, Cluster, Group, Host
 from clusterkit.ops.inventory.model.ports import PORT_OFFSETS, STANDARD_PORTS, Ports
 from clusterkit.ops.inventory.model.producers import Producer
-from clusterkit.ops.inventory.model.settings import Settings, is_apt_source
+from clusterkit.ops.inventory.model.settings import UPSTREAM, Settings, is_apt_source
 from clusterkit.ops.inventory.model.workers import (
     AUTO_CONCURRENCY,
     POOLS,
@@ -26,6 +26,7 @@ __all__ = [
     "PORT_OFFSETS",
     "STANDARD_PORTS",
     "STOP_MARGIN",
+    "UPSTREAM",
     "Alerts",
     "AppSource",
     "AutoConcurrency",

@@ -354,12 +354,14 @@ class Settings(Model):
     """Receivers of alerts; requires `prometheus: true`. Without a receiver, no alert is sent."""
 
     rabbitmq_packages: str = ""
-    """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (a path as in
-    `app_source`), or an apt source (a `deb` line or the contents of a `.sources` file). Requires systemd."""
+    """Source of a newer RabbitMQ than the distribution provides: `upstream` for
+    [RabbitMQ's own repositories](../howto/brokers.md#install-a-newer-rabbitmq), a directory of `.deb` files
+    (a path as in `app_source`), or an apt source (a `deb` line or a `.sources` text). Requires systemd."""
 
     rabbitmq_series: Annotated[str, Field(pattern=r"^(\d+\.\d+)?$")] = ""
     """The release series to install from `rabbitmq_packages`, in quotes, such as `"4.3"`. By default, the
-    newest. Running brokers change only with `clusterkit broker upgrade`."""
+    newest; from `upstream`, the newest tested. Running brokers change only with `clusterkit broker upgrade`.
+    """
 
     rabbitmq_settings: RabbitmqSettings = Field(default={})
     """[Your own settings](../howto/server-settings.md) for `rabbitmq.conf`, such as
@@ -430,6 +432,9 @@ class Settings(Model):
         return self.queues[node.queues[0]].profile
 
 
+UPSTREAM: Final = "upstream"
+
+
 def is_apt_source(packages: str) -> bool:
-    """Return whether ``packages`` is an apt source (a `deb` line or deb822 text) rather than a path."""
-    return packages.startswith("deb ") or "URIs:" in packages
+    """Return whether ``packages`` is an apt source (`upstream`, a `deb` line or deb822 text), not a path."""
+    return packages == UPSTREAM or packages.startswith("deb ") or "URIs:" in packages

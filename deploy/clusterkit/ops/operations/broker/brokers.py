@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import broker_packages, bundle
+from clusterkit.ops.build import bundle
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.tables import new_table
-from clusterkit.ops.config import addresses, broker_versions
+from clusterkit.ops.config import addresses, broker_packages, broker_versions
 from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.operations.deploy.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook

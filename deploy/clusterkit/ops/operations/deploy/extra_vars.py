@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import broker_packages, helpers, release, servers
-from clusterkit.ops.config import footprint, operators, sizes
+from clusterkit.ops.build import helpers, release, servers
+from clusterkit.ops.config import broker_packages, footprint, operators, sizes
 from clusterkit.ops.config.roles import (
     flower,
     host,

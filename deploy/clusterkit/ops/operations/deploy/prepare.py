@@ -8,10 +8,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from clusterkit.ops.build import broker_packages, release, servers
+from clusterkit.ops.build import release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, advisories, broker_versions, cluster_files
+from clusterkit.ops.config import addresses, advisories, broker_packages, broker_versions, cluster_files
 from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
 from clusterkit.ops.config.roles import preflight as preflight_role

@@ -7,7 +7,10 @@ import tarfile
 
 import pytest
 
-from clusterkit.ops.build import broker_packages
+from clusterkit.ops.config import broker_packages
+from clusterkit.ops.config.roles import preflight
+from clusterkit.ops.inventory import loader
+from tests.support.harness import ROOT
 from tests.unit.ops.conftest import Inventory
 
 
@@ -34,6 +37,13 @@ def test_packs_a_folder_or_an_apt_source(
             "source": named if source is None else source,
             "series": {"rabbitmq-server": "4.3"},
         }
+
+
+def test_upstream_limits_the_platforms_of_brokers_only() -> None:
+    example = loader.load("example", ROOT)
+    assert not any(entry["rabbitmq_platforms"] for entry in preflight.entries(example).values())
+    entries = preflight.entries(example.model_copy(update={"rabbitmq_packages": "upstream"}))
+    assert [host for host, entry in entries.items() if entry["rabbitmq_platforms"]] == ["h1", "h2", "h3"]
 
 
 def test_packs_nothing_without_the_setting(inventory: Inventory) -> None:
