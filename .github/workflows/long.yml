@@ -25,3 +25,18 @@ jobs:
       - name: Show the recorded runs
         if: always()
         run: git diff --unified=0 tests/long-runs.md
+
+  ansible:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13"] # ansible-core 2.19, 2.21, and 2.22, which masks results
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test-component TESTS=tests/component/ops/remote/test_playbook.py

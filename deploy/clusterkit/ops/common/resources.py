@@ -22,10 +22,10 @@ ENVIRONMENT_LOCK: Final = threading.Lock()
 
 
 def prepare_for_ansible() -> None:
-    """Make ansible-core 2.21 importable on Python 3.15. Call this before the process imports Ansible.
+    """Make ansible-core importable on Python 3.15. Call this before the process imports Ansible.
 
     Ansible looks up `dataclasses._is_type`, which 3.15 removed, before it finds that its patch of that
-    function is not needed. 2.22 is excluded for another reason (docs/decisions/0001-inventory-model.md).
+    function is not needed.
     """
     vars(dataclasses).setdefault("_is_type", None)
 

@@ -87,7 +87,7 @@ def timed_out(outcome: Outcome) -> list[str]:
         *(
             failure.host
             for failure in outcome.failures
-            if failure.result.get("timedout") or _SLOW.search(failure.message)
+            if failure.result.get("timedout") or _SLOW.search(str(failure.result))
         ),
     ]
 

@@ -64,8 +64,7 @@ def watched(artifacts: Path) -> Iterator[dict[str, str]]:
 def stop(artifacts: Path, grace: float = _GRACE) -> None:
     """`kill` a playbook, and delete ``artifacts``.
 
-    ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id. The directory
-    is deleted because its unread Ansible events may contain secrets.
+    ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id.
     """
     kill(artifacts, grace)
     shutil.rmtree(artifacts, ignore_errors=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import re
@@ -13,7 +12,7 @@ import signal
 import sys
 import threading
 import uuid
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -51,8 +50,6 @@ _RUNS_KEPT = 10
 _SIGNAL_INTERVAL = 0.2
 #: Control-flow actions, which the progress display leaves out.
 _CONTROL_ACTIONS = {"include_role", "include_tasks", "set_fact", "assert"}
-_FAILED = {"runner_on_failed", "runner_on_unreachable"}
-_FINISHED = {"runner_on_ok", "runner_on_skipped", *_FAILED}
 #: Environment variable with the directory where hosts cache Ansible's modules (callback `kept_modules`).
 _KEPT_MODULES = "CLUSTERKIT_KEPT_MODULES"
 #: Marks the result of a host whose SSH key was refused.
@@ -208,6 +205,8 @@ class Failure:
     task: str
     host: str
     result: dict[str, Any]
+    secrets: tuple[str, ...] = ()
+    """The secrets that Ansible has found in ``result``. `message` hides them."""
 
     def __str__(self) -> str:
         return f"{self.host}: {self.task}: {self.message}"
@@ -228,9 +227,10 @@ class Failure:
         """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
-        lines = [str(self._cause.get("msg") or "failed")]
+        lines = [redacted(str(self._cause.get("msg") or "failed"), self.secrets)]
         for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
-            lines += [f"    {line}" for line in end_of(str(self._cause.get(stream) or ""), _TAIL)]
+            output = redacted(str(self._cause.get(stream) or ""), self.secrets)
+            lines += [f"    {line}" for line in end_of(output, _TAIL)]
         return "\n".join(lines)
 
 
@@ -258,24 +258,6 @@ def phases(cluster: Cluster, playbook: str) -> list[str]:
         imported = play.get("ansible.builtin.import_playbook")
         names += phases(cluster, imported.removesuffix(".yml")) if imported else [play["name"]]
     return names
-
-
-def registered(file: str) -> dict[int, str]:
-    """Map the first line of each task in ``file`` to the variable that the task registers.
-
-    The events of ansible-runner have a task's file and line, but none of its keywords.
-    """
-    found, nodes = {}, [yaml.compose(Path(file).read_bytes(), _LOADER)]
-    while nodes:
-        node = nodes.pop()
-        if isinstance(node, yaml.SequenceNode):
-            nodes += node.value
-        elif isinstance(node, yaml.MappingNode):
-            keywords = {key.value: value for key, value in node.value}
-            nodes += keywords.values()
-            if "register" in keywords:
-                found[node.start_mark.line + 1] = keywords["register"].value
-    return found
 
 
 def run(
@@ -356,7 +338,7 @@ def _run(  # noqa: PLR0913 - options by name
         lock.add_to_audit(outcome.changed_hosts())
     if progress:
         progress.idle()
-    if runner.status != "successful" and not (partial and outcome.failures):
+    if (runner.status != "successful" or not outcome.plays) and not (partial and outcome.failures):
         raise _error(cluster, outcome, runner, playbook, app_secrets(cluster, variables))
     if results := outcome.of(Task.READ_CA):
         identity.check_hosts(cluster, {host: result["stdout"] for host, result in results.items()})
@@ -384,9 +366,9 @@ class _Process:
         artifacts.mkdir(mode=0o700, parents=True)
         self._pipe = artifacts / "variables.json"
         os.mkfifo(self._pipe, 0o600)
-        self._listener, self._canceled = _Listener(cluster, Outcome(), None), threading.Event()
+        self._events, self._canceled = artifacts / "events", threading.Event()
         with contextlib.ExitStack() as cleanup:
-            thread = cleanup.enter_context(ThreadPoolExecutor(1))
+            self._threads = cleanup.enter_context(ThreadPoolExecutor(2))
             watched = cleanup.enter_context(orphans.watched(artifacts))
             runner = self._runner = ansible_runner.interface.init_runner(
                 private_data_dir=str(work),
@@ -394,8 +376,10 @@ class _Process:
                 binary=sys.executable,
                 inventory=str(cluster.generated_hosts or cluster.directory),
                 cmdline=shlex.join([str(_LAUNCHER), *arguments, "--extra-vars", f"@{self._pipe}"]),
-                envvars={**_environment(cluster), **watched},
-                event_handler=self._handle,
+                envvars={**_environment(cluster), **watched, "CLUSTERKIT_EVENTS": str(self._events)},
+                # ansible-runner's own events pass through files, and ansible-core 2.22 masks their results.
+                omit_event_data=True,
+                event_handler=lambda _: False,
                 cancel_callback=self._canceled.is_set,
                 # Just before the playbook starts, ansible-runner writes the whole environment to this file.
                 status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
@@ -404,25 +388,27 @@ class _Process:
                 suppress_env_files=True,
                 quiet=True,
             )
-            self._finished = thread.submit(runner.run)
+            self._finished = self._threads.submit(runner.run)
             self.cleanup = cleanup.pop_all()
-
-    def _handle(self, event: dict[str, Any]) -> bool:
-        return self._listener.handle(event)
 
     def run(self, variables: dict[str, Any], listener: _Listener) -> Any:
         """Run the playbook, and return its `ansible_runner.Runner`. SIGINT and SIGTERM cancel the run."""
-        self._listener = listener
         with contextlib.ExitStack() as stack:
             if threading.current_thread() is threading.main_thread():
                 for number in (signal.SIGINT, signal.SIGTERM):
                     stack.callback(
                         signal.signal, number, signal.signal(number, lambda *_: self._canceled.set())
                     )
+            os.mkfifo(self._events, 0o600)
+            stack.callback(self._events.unlink, missing_ok=True)
+            reader = os.open(self._events, os.O_RDONLY | os.O_NONBLOCK)
+            writer = os.open(self._events, os.O_WRONLY)  # the events end when this is closed
+            self._finished.add_done_callback(lambda _: os.close(writer))
+            futures = [self._finished, self._threads.submit(listener.read, reader)]
             stack.enter_context(_piped(self._pipe, variables))
-            while wait([self._finished], _SIGNAL_INTERVAL).not_done:
-                pass
-        self._finished.result()
+            while not all(future.done() for future in futures):
+                for future in wait(futures, _SIGNAL_INTERVAL, FIRST_EXCEPTION).done:
+                    future.result()
         return self._runner
 
     def discard(self) -> None:
@@ -513,8 +499,6 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         # second makes it recompile the module for each local task.
         "PYTHONUNBUFFERED": "",
         "PYTHONDONTWRITEBYTECODE": "",
-        # ansible-runner silently replaces a result of more than 700,000 characters, such as a log, with {}.
-        "MAX_EVENT_RES": str(sys.maxsize),
         "ANSIBLE_CALLBACK_PLUGINS": str(resources.KIT / "ansible" / "plugins" / "callback"),
         # Modules of a private cluster run on this machine, and leave nothing outside of `.cluster`.
         _KEPT_MODULES: "" if cluster.service_backend == "supervisor" else "/var/cache/clusterkit",
@@ -526,53 +510,69 @@ class _Listener:
         self._cluster = cluster
         self._outcome = outcome
         self._progress = progress
-        self._registered = functools.cache(registered)
+        self._play = ""
+        self._started: dict[str, float] = {}
+        """Host -> Unix time at which its current task started."""
         self._stop_hints: dict[str, str] = {}
         """Host -> progress hint for its next task that stops services."""
 
-    def handle(self, event: dict[str, Any]) -> bool:
-        """Record an event. Return False, so that ansible-runner does not store it: it may hold secrets."""
-        data = event.get("event_data", {})
-        kind, host = event["event"], data.get("host", "")
-        if self._progress:
-            self._show(self._progress, kind, data)
-        if kind == "playbook_on_play_start" and not self._outcome.failures:
-            self._outcome.plays += 1
-        elif kind == "runner_on_ok":
-            file, _, line = data.get("task_path", "").rpartition(":")
-            if file and (variable := self._registered(file).get(int(line))):
-                self._outcome.results.setdefault(variable, {})[host] = data["res"]
-            self._outcome.steps.append(Step(data["task"], data.get("task_action", ""), host, data["res"]))
-            self._outcome.ran.append(TaskRun.of(data))
-        elif kind in _FAILED and not data.get("ignore_errors"):
-            result = data["res"]
-            if kind == "runner_on_unreachable" and (refusal := host_keys.explain(str(result.get("msg")))):
-                result = {**result, "msg": refusal, _HOST_KEY_REFUSED: True}
-            elif kind == "runner_on_unreachable":
-                result = {**result, "msg": ssh_errors.explain(str(result.get("msg"))) or result.get("msg")}
-            elif cause := ssh_errors.explain(str(result.get("module_stderr"))):
-                result = {"msg": cause}
-            self._outcome.failures.append(Failure(data.get("task", ""), host, result))
-        return False
+    def read(self, descriptor: int) -> None:
+        """Handle the events of the callback `events` until the pipe ends, and close the pipe."""
+        os.set_blocking(descriptor, True)
+        with os.fdopen(descriptor, "rb") as lines:
+            for line in lines:
+                if line.endswith(b"\n"):  # a killed Ansible may leave part of a line
+                    self.handle(json.loads(line))
 
-    def _show(self, progress: Progress, kind: str, data: dict[str, Any]) -> None:
-        task, host = data.get("task", ""), data.get("host", "")
-        action = (data.get("task_action") or "").rpartition(".")[2]
-        if kind == "runner_on_start":
-            progress.start(data["play"])  # not at the play's start, because a play may have no hosts
+    def handle(self, event: dict[str, Any]) -> None:
+        kind, host, result = event["kind"], event.get("host", ""), event.get("result", {})
+        if kind == "play":
+            self._play = event["name"]
+            if not self._outcome.failures:
+                self._outcome.plays += 1
+            return
+        if self._progress:
+            self._show(self._progress, event)
+        if kind == "start":
+            self._started[host] = event["time"]
+        elif kind == "ok":
+            for variable in event["variables"]:
+                self._outcome.results.setdefault(variable, {})[host] = result
+            self._outcome.steps.append(Step(event["task"], event["action"], host, result))
+            times = self._started.get(host, event["time"]), event["time"]
+            self._outcome.ran.append(TaskRun(self._play, event["task"], host, *times, event["uuid"]))
+        elif kind in {"failed", "unreachable"}:
+            explained = _explained(result, is_unreachable=kind == "unreachable")
+            self._outcome.failures.append(Failure(event["task"], host, explained, tuple(event["secrets"])))
+
+    def _show(self, progress: Progress, event: dict[str, Any]) -> None:
+        kind, task, host = event["kind"], event["task"], event["host"]
+        action = event["action"].rpartition(".")[2]
+        if kind == "start":
+            progress.start(self._play)  # not at the play's start, because a play may have no hosts
             progress.start_step(
                 host, task, self._stop_hints.get(host, "") if action in stopping.ACTIONS else ""
             )
-        elif kind in _FINISHED:
+        else:
             progress.finish_step(host)
-            if action in stopping.ACTIONS and kind != "runner_on_skipped":
+            if action in stopping.ACTIONS and kind != "skipped":
                 self._stop_hints.pop(host, None)  # a hint applies to one task only
-        if kind == "runner_on_ok":
-            facts = data["res"].get("ansible_facts") or {}
+        if kind == "ok":
+            facts = event["result"].get("ansible_facts") or {}
             if stopping.FACT in facts:
                 self._stop_hints[host] = stopping.hint(self._cluster, facts[stopping.FACT])
             if action not in _CONTROL_ACTIONS:
-                progress.done(f"{host}: {task}", changed=bool(data["res"].get("changed")))
+                progress.done(f"{host}: {task}", changed=bool(event["result"].get("changed")))
+
+
+def _explained(result: dict[str, Any], *, is_unreachable: bool) -> dict[str, Any]:
+    """Return a failed task's result, with a known error of SSH replaced by its explanation."""
+    if not is_unreachable:
+        cause = ssh_errors.explain(str(result.get("module_stderr")))
+        return {"msg": cause} if cause else result
+    if refusal := host_keys.explain(str(result.get("msg"))):
+        return {**result, "msg": refusal, _HOST_KEY_REFUSED: True}
+    return {**result, "msg": ssh_errors.explain(str(result.get("msg"))) or result.get("msg")}
 
 
 def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
@@ -635,7 +635,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         )
     logs = cluster.command("cluster logs")
     next_step = f"run the command again to resume; to see the services' logs, run `{logs}`"
-    if any(_BROKER_REMEDY.search(failure.message) for failure in outcome.failures):
+    if any(_BROKER_REMEDY.search(str(failure.result)) for failure in outcome.failures):
         next_step = "run the `clusterkit broker` command that the error names"
     return app_start_error(outcome, secrets) or PlaybookError(
         redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),

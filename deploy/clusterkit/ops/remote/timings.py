@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.tables import new_table
 
@@ -28,12 +27,6 @@ class TaskRun:
     end: float
     uuid: str
     """Ansible's task id. Names are not unique within a play."""
-
-    @classmethod
-    def of(cls, event: dict[str, Any]) -> Self:
-        """Create a run from the data of ansible-runner's ``runner_on_ok`` event."""
-        start, end = (datetime.fromisoformat(event[key]).timestamp() for key in ("start", "end"))
-        return cls(event["play"], event["task"], event["host"], start, end, event["task_uuid"])
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -67,9 +68,8 @@ class Watcher:
 
 
 def event(kind: str, task: str, action: str = "command", **more: Any) -> dict[str, Any]:
-    at = "2026-05-01T12:00:00"
-    data = {"task": task, "task_action": action, "host": "h4", "play": "Stop", "task_uuid": task}
-    return {"event": kind, "event_data": {**data, "start": at, "end": at, "res": {}, **more}}
+    data = {"kind": kind, "task": task, "action": action, "host": "h4", "uuid": task, "time": 0}
+    return {**data, "variables": [], "result": {}, "secrets": [], **more}
 
 
 def test_shows_a_hint_for_the_task_that_stops_services() -> None:
@@ -78,13 +78,14 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
     facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
     for emitted in (
-        event("runner_on_ok", "Record the services to stop", "ansible.builtin.set_fact", res=facts),
-        event("runner_on_start", "Check something"),
-        event("runner_on_skipped", "Check something"),
-        event("runner_on_skipped", "Stop the other set", "service_control"),
-        event("runner_on_start", "Stop the services", "service_control"),
-        event("runner_on_failed", "Stop the services", "service_control"),
-        event("runner_on_start", "Remove the services", "service_control"),
+        event("play", "", name="Stop"),
+        event("ok", "Record the services to stop", "ansible.builtin.set_fact", result=facts),
+        event("start", "Check something"),
+        event("skipped", "Check something"),
+        event("skipped", "Stop the other set", "service_control"),
+        event("start", "Stop the services", "service_control"),
+        event("failed", "Stop the services", "service_control"),
+        event("start", "Remove the services", "service_control"),
     ):
         listener.handle(emitted)
     assert [call for call in watcher.calls if call != ("start", "Stop")] == [
@@ -100,7 +101,7 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
 
 def test_exactly_one_task_registers_each_result() -> None:
     files = (Path(__file__).resolve().parents[4] / "ansible").rglob("*.yml")
-    found = Counter(name for file in files for name in playbook.registered(str(file)).values())
+    found = Counter(name for file in files for name in re.findall(r"\bregister: (\w+)", file.read_text()))
     assert {task: found[task] for task in playbook.Task} == dict.fromkeys(playbook.Task, 1)
 
 
@@ -126,6 +127,8 @@ def test_a_result_is_found_by_its_variable_whatever_the_title(inventory: Invento
 
 @pytest.fixture(autouse=True)
 def own_playbooks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (callbacks := tmp_path / "ansible" / "plugins" / "callback").mkdir(parents=True)
+    shutil.copy(resources.KIT / "ansible" / "plugins" / "callback" / "events.py", callbacks)
     monkeypatch.setattr(resources, "KIT", tmp_path)
 
 
@@ -257,6 +260,49 @@ def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch
     outcome = playbook.run(cluster, "sample", {"password": SECRET})
     assert outcome.steps[-1].result["ansible_facts"] == {"kept": SECRET}
     assert files_with_secret(cluster.root) == []
+
+
+def with_secret(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
+    """Like `with_playbook`, but first pass a module the variable `password` in an option with `no_log`."""
+    user = {"name": "nobody", "password": "{{ password }}"}
+    return with_playbook(inventory, {"name": "Use the secret", "user": user, "check_mode": True}, *tasks)
+
+
+# ansible-core 2.22 masks a secret in the text, numbers and keys of all later results.
+@pytest.mark.parametrize("secret", [SECRET, "1", "e"])
+def test_a_secret_damages_no_later_result(inventory: Inventory, secret: str) -> None:
+    data = {"release": "e1f", "pid": 1201, "files": [secret]}
+    keep = {"name": "Keep", "set_fact": {"kept": "{{ data }}"}, "register": playbook.Task.READ_LOGS.value}
+    cluster = with_secret(inventory, keep, {"name": "Start", "fail": {"msg": "scheduler does not stay up"}})
+    outcome = playbook.run(cluster, "sample", {"password": secret, "data": data}, partial=True)
+    assert outcome.of(playbook.Task.READ_LOGS)["localhost"]["ansible_facts"] == {"kept": data}
+    assert playbook.app_start_error(outcome, [])
+
+
+def test_a_modules_secret_is_in_no_error_and_no_file(inventory: Inventory) -> None:
+    # The module quotes the invalid URL.
+    leak = {"url": "{{ password }}", "url_password": "{{ password }}"}
+    cluster = with_playbook(inventory, {"name": "Quote the secret", "uri": leak})
+    with pytest.raises(playbook.PlaybookError, match="unknown url type") as raised:
+        playbook.run(cluster, "sample", {"password": SECRET})
+    assert SECRET not in str(raised.value)
+    assert files_with_secret(cluster.root) == []
+
+
+def test_a_run_that_reports_nothing_is_an_error(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Succeed", "raw": "true"})
+    (cluster.root / "ansible" / "plugins" / "callback" / "events.py").unlink()
+    with pytest.raises(playbook.PlaybookError, match="did not run"):
+        playbook.run(cluster, "sample", {})
+
+
+def test_an_error_in_the_progress_display_stops_the_playbook(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Succeed", "raw": "true"})
+    broken: Any = Watcher()
+    broken.start = lambda _: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        playbook.run(cluster, "sample", {}, broken)
+    assert not playbook_processes(cluster)
 
 
 def test_playbook_is_interrupted_by_a_signal(inventory: Inventory) -> None:

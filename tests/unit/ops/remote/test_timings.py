@@ -8,23 +8,15 @@ from clusterkit.ops.remote import timings
 from clusterkit.ops.remote.timings import TaskRun, TaskTime
 
 
-def event(task: str, host: str, start: int, end: int, uuid: str = "") -> dict[str, str]:
-    day = "2026-01-01T00:00:{:02d}.500000+00:00"
-    return {
-        "play": "Broker",
-        "task": task,
-        "task_uuid": uuid or task,
-        "host": host,
-        "start": day.format(start),
-        "end": day.format(end),
-    }
+def ran(task: str, host: str, start: int, end: int, uuid: str = "") -> TaskRun:
+    return TaskRun("Broker", task, host, start, end, uuid or task)
 
 
 RAN = [
-    TaskRun.of(event("Start", "h2", 3, 9)),
-    TaskRun.of(event("Check", "h1", 0, 1)),
-    TaskRun.of(event("Check", "h2", 0, 3)),
-    TaskRun.of(event("Start", "h1", 3, 5)),
+    ran("Start", "h2", 3, 9),
+    ran("Check", "h1", 0, 1),
+    ran("Check", "h2", 0, 3),
+    ran("Start", "h1", 3, 5),
 ]
 
 
@@ -36,7 +28,7 @@ def test_duration_spans_first_start_to_last_finish() -> None:
 
 
 def test_tasks_with_the_same_name_are_kept_apart() -> None:
-    again = [TaskRun.of(event("Check", "h1", 20, 21, "the second"))]
+    again = [ran("Check", "h1", 20, 21, "the second")]
     assert [each.seconds for each in timings.by_task([*RAN, *again])] == [3.0, 6.0, 1.0]
 
 
