@@ -67,8 +67,8 @@ def current() -> Surface:
     surface: Surface = {}
     for name, properties in (*_commands(), *_worker_commands(), *_inventory(), *_python(), *_others()):
         surface.setdefault(name, {"provisional"} if _is_provisional(name) else set()).update(properties)
-    # The list has no provisional values, so it omits the pool for async tasks.
-    surface["key worker_nodes[].pool"].remove('"asyncio"')
+    # The list has no provisional values, so it omits the provisional pools.
+    surface["key worker_nodes[].pool"] -= {'"asyncio"', '"eventlet"'}
     return surface
 
 

@@ -39,8 +39,8 @@ _ENFORCED_LIMITS: Final[dict[str, tuple[str, ...]]] = {
 }
 #: Eventlet 0.41 warns at every start, and `celery[eventlet]` installs nothing on Python 3.10 or later.
 _EVENTLET: Final = (
-    "eventlet is deprecated by its maintainers, and Celery no longer installs it. Switch to `pool: gevent`;"
-    " only tasks that import eventlet directly need changes"
+    "eventlet is deprecated by its maintainers, who plan to end support in April 2027, so this pool is"
+    " provisional. Switch to `pool: gevent`; only tasks that import eventlet directly need changes"
 )
 _PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait")
 

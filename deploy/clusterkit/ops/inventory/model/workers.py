@@ -130,8 +130,8 @@ class WorkerNode(Model):
 
     pool: Pool = "prefork"
     """Celery execution pool: `prefork` (processes), `threads`, `asyncio` (many `async def` tasks on one event
-    loop), `gevent` (greenlets), `eventlet` (deprecated) or `solo` (one task at a time, in the main
-    process)."""
+    loop), `gevent` (greenlets), `eventlet` ([provisional](../howto/pools.md#eventlet)) or `solo` (one task at
+    a time, in the main process)."""
 
     queues: Names = Field(default=(), min_length=1)
     """Queues to consume from. Each must be defined in the top-level `queues`, if any. Default: all."""
