@@ -56,6 +56,7 @@ def test_memory_alarm_blocks_restart_and_up(cluster: LocalCluster) -> None:
         subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.4"], check=True, capture_output=True)
     for done in (refused, same_way):
         assert "memory alarm, publishers are blocked (let the workers empty the queues" in done.stderr
+        assert "]   ok " not in done.stderr, "no Ansible task is listed"
     assert "nothing was changed; a broker alarm is blocking publishers:" in up.stderr
     assert re.search(
         r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr

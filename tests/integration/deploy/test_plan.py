@@ -144,6 +144,7 @@ def test_needs_no_lock_runs_no_hook_and_prints_no_secret(own: LocalCluster, tmp_
     with cluster_lock(own.model):
         done = own.make("cluster-plan", code=17)
     assert "TOKEN" in done.stdout
+    assert "]   ok " not in done.stderr, "no Ansible task is listed"
     assert "hunter2" not in done.stdout + done.stderr
     assert not ran.exists()
     assert plan_and_apply(own) >= {"add variable TOKEN", "run hook before_release"}

@@ -1,7 +1,7 @@
 """Progress output for long-running commands.
 
 On a terminal, a table of phases is redrawn in place. In a file or pipe, each step prints one plain line.
-A deployment is brief by default: it shows only the phases that change something, fail or take a while.
+Commands that run playbooks are brief: they show only the phases that change something, fail or take a while.
 A background thread redraws the table or reports slow steps, so shared state is guarded by a lock.
 """
 

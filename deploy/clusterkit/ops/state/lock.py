@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from clusterkit.ops.common.progress import Detail
     from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "lock"
@@ -125,12 +124,10 @@ def cluster_lock(
 
 
 @contextlib.contextmanager
-def locked_progress(
-    cluster: Cluster, action: str, phases: list[str], console: Console, detail: Detail = "normal"
-) -> Iterator[Progress]:
+def locked_progress(cluster: Cluster, action: str, phases: list[str], console: Console) -> Iterator[Progress]:
     """Hold `cluster_lock`, and yield a progress display of ``phases`` titled "cluster NAME: ``action``"."""
     title = f"cluster {cluster.name}: {action}"
-    with cluster_lock(cluster), Progress(title, phases, console, detail=detail) as progress:
+    with cluster_lock(cluster), Progress(title, phases, console, detail="brief") as progress:
         yield progress
 
 

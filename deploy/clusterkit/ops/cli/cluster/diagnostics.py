@@ -37,7 +37,7 @@ def doctor(
     from clusterkit.ops.operations.deploy import baseline, prepare
 
     loaded = load_deployed(cluster)
-    with Progress(f"cluster {loaded.name}: doctor", [prepare.PREFLIGHT], stderr) as progress:
+    with Progress(f"cluster {loaded.name}: doctor", [prepare.PREFLIGHT], stderr, detail="brief") as progress:
         progress.start(prepare.PREFLIGHT)
         found = doctor.judge(
             doctor.collect(

@@ -37,7 +37,7 @@ def destroy(cluster: Cluster, console: Console, *, keep_servers: bool = False) -
 def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
     from clusterkit.ops.operations.deploy import existing_servers  # noqa: PLC0415 - while Ansible loads
 
-    with locked_progress(cluster, name, playbook.phases(cluster, name), console, "brief") as progress:
+    with locked_progress(cluster, name, playbook.phases(cluster, name), console) as progress:
         playbook.run(cluster, name, session.base_variables(cluster), progress)
         try:
             if cleans_servers:

@@ -70,7 +70,9 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     phases = [prepare.PREFLIGHT, prepare.BUILD, *playbook.phases(cluster, "up")]
     with (
         vault.read_only(),
-        Progress(f"cluster {cluster.name}: plan", phases, console, changed="pending") as progress,
+        Progress(
+            f"cluster {cluster.name}: plan", phases, console, changed="pending", detail="brief"
+        ) as progress,
     ):
         clone = Clone(cluster, force=True)  # the plan shows in detail what an outdated clone would undo
         clone.check_inventory()

@@ -236,7 +236,7 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
     """
     app_environment.load(cluster)
     cluster = existing_servers.resolved(addresses.resolved(cluster))
-    with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
+    with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console, detail="brief") as progress:
         hosts = check_hosts(cluster, progress)
         refuse_mixed_stores(hosts)
         _warn_of_advisories(cluster, hosts, progress, candidates=True)

@@ -108,7 +108,7 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
     with (
         cluster_lock(cluster, state_only=True),
         identity.any_ca(),
-        Progress(f"cluster {cluster.name}: takeover", phases, console) as progress,
+        Progress(f"cluster {cluster.name}: takeover", phases, console, detail="brief") as progress,
     ):
         record = _releases(cluster)
         hosts = prepare.check_hosts(cluster, progress, taking_over=True)

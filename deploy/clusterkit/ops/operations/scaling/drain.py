@@ -47,8 +47,8 @@ _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"
 PHASES: Final = (_CONSUMING, _RUNNING)
 #: Seconds for worker nodes to reply to a control command, and to the first broadcast that discovers them.
 _REPLY_TIMEOUT, _DISCOVERY_TIMEOUT = 2.0, 10.0
-#: Seconds between polls for running tasks, and between progress lines.
-_POLL_INTERVAL, _REPORT_INTERVAL = 0.5, 10.0
+#: Seconds between polls for running tasks.
+_POLL_INTERVAL = 0.5
 #: Minimum seconds for idle worker nodes to exit, even if the timeout for tasks is shorter.
 _EXIT_TIMEOUT: Final = 30.0
 _WORKER: Final = "worker-"
@@ -299,20 +299,15 @@ def _mark_drained(cluster: Cluster, host: str, nodes: Nodes, options: DrainOptio
 def _wait_for_tasks(
     cluster: Cluster, host: str, nodes: Nodes, progress: Progress, timeout: float | None
 ) -> None:
-    start, reported_at = time.monotonic(), 0.0
+    start = time.monotonic()
     while True:
         nodes.stop_consuming()
         running, unresponsive = nodes.running()
         if not unresponsive and not running:
             break
         progress.start(_RUNNING)
-        what = _describe_pending(unresponsive, running)
-        progress.doing(what)
-        now = time.monotonic()
-        if now - reported_at >= _REPORT_INTERVAL:
-            progress.done(what)
-            reported_at = now
-        if timeout is not None and now - start >= timeout:
+        progress.doing(_describe_pending(unresponsive, running))
+        if timeout is not None and time.monotonic() - start >= timeout:
             lines = [*map(str, running), *(f"{node} is not responding" for node in unresponsive)]
             raise WaitTimeoutError(
                 f"{host} takes no new tasks, but is not drained after {timeout:.0f} s. Still waiting for:\n  "
@@ -320,8 +315,6 @@ def _wait_for_tasks(
                 next_step=_resume_advice(cluster, host),
             )
         time.sleep(_POLL_INTERVAL)
-    progress.start(_RUNNING)
-    progress.done(f"no tasks are running on {host}; requeued {counted(nodes.requeued, 'prefetched message')}")
 
 
 def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
