@@ -22,8 +22,9 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_EXCHANGE
 from clusterkit.ops.health import facts, queue_problems, status
 from clusterkit.ops.health.certificates import Certificates, ServedCertificate
-from clusterkit.ops.health.models import Hosts, ServiceStatus
+from clusterkit.ops.health.models import Hosts, NodeStatus, ServiceStatus
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases
@@ -382,6 +383,14 @@ def test_picks_the_consuming_slot_and_accepts_a_retiring_node() -> None:
     output = io.StringIO()
     views.show(found, Console(file=output, width=140))
     assert "retiring as cpu@localhost, 2 tasks running" in output.getvalue()
+
+
+def test_picks_the_new_pool_while_the_old_worker_still_lists_its_queues() -> None:
+    old = NodeStatus("io@h1", "gevent", 4, ("io",), 1, 0, 0, 9, "")
+    new = replace(old, pool="threads")
+    wanted = WorkerNode(name="io", pool="threads", queues=("io",))
+    assert status._serving("io@h1", wanted, [old, new]) == new
+    assert "runs the gevent pool" in status._serving("io@h1", wanted, [old]).problem
 
 
 def test_obsolete_queue_is_a_problem_only_if_it_has_messages() -> None:
