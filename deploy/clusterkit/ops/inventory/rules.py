@@ -20,6 +20,7 @@ from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_so
 from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
 from clusterkit.ops.inventory.yaml_source import format_path
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -30,13 +31,6 @@ if TYPE_CHECKING:
 #: The key path and message of an error or warning.
 Finding = tuple["KeyPath", str]
 
-#: Time limits that each pool enforces. Tested with Celery 5.7 and a 2 s limit: threads, eventlet and solo
-#: enforce neither, gevent only the hard limit.
-_ENFORCED_LIMITS: Final[dict[str, tuple[str, ...]]] = {
-    "prefork": ("time_limit", "soft_time_limit"),
-    "gevent": ("time_limit",),
-    "asyncio": ("time_limit", "soft_time_limit"),  # for the async tasks that it is meant for
-}
 #: Eventlet 0.41 warns at every start, and `celery[eventlet]` installs nothing on Python 3.10 or later.
 _EVENTLET: Final = (
     "eventlet is deprecated by its maintainers, who plan to end support in April 2027, so this pool is"
@@ -110,8 +104,8 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
             )
         if pool == "eventlet":
             yield (*path, "pool"), _EVENTLET
-        for key in ("time_limit", "soft_time_limit"):
-            if node.get(key) is not None and key not in _ENFORCED_LIMITS.get(pool, ()):
+        for key, pools in ENFORCING_POOLS.items():
+            if node.get(key) is not None and pool not in (*pools, "asyncio"):  # meant for async tasks
                 yield (*path, key), _no_effect(pool, key)
         if node.get("soft_time_limit") is not None and profiles_of(written.raw, node) == ["throughput"]:
             yield (

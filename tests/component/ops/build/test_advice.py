@@ -298,6 +298,14 @@ CASES = [
     Case(
         "pool_ignores_keys", "pool", 'app.conf.worker_pool = "threads"', nodes(time_limit=9), "worker_nodes"
     ),
+    *(
+        Case("pool_ignores_time_limits", "pool", code, nodes(pool="gevent"), "worker_nodes")
+        for code in (
+            task("soft_time_limit=9"),
+            "app.conf.task_soft_time_limit = 9",
+            'app.conf.task_annotations = {"*": {"soft_time_limit": 9}}',
+        )
+    ),
     Case("priorities_and_prefetch", "prefetch_multiplier", task("priority=3"), nodes(), "worker_nodes"),
     Case("priority_order", "priority_order", task("priority=3")),
     Case(

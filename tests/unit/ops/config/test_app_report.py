@@ -55,6 +55,51 @@ def test_compares_a_tasks_limits_with_each_other_and_with_its_nodes(
     assert {finding.id for finding in found if "limit" in finding.id} == expected
 
 
+@pytest.mark.parametrize(
+    ("pool", "ignored"),
+    [
+        ("prefork", []),
+        ("gevent", ["soft_time_limit is 2"]),
+        *(
+            (pool, ["time_limit is 4", "soft_time_limit is 2"])
+            for pool in ("eventlet", "threads", "solo", "asyncio")
+        ),
+    ],
+)
+def test_reports_the_time_limits_that_a_tasks_pool_ignores(
+    inventory: Inventory, pool: str, ignored: list[str]
+) -> None:
+    inventory.nodes(f"name: a, queues: [default], pool: {pool}", "name: other, queues: [cpu, io]")
+    manifest = limited(work=(2, 4), unlimited=(None, None), routed=(2, 4), coroutine=(2, 4))
+    manifest["tasks"]["routed"] = "cpu"
+    manifest["async"] = {"coroutine": None}
+    assert subjects("pool-ignores-time-limits", inventory.load(), manifest) == [
+        f"work on node a ({pool}): {limit}" for limit in ignored
+    ]
+
+
+@pytest.mark.parametrize("copied", [60, None], ids=["Celery 5.7", "Celery 5.6"])
+def test_reports_an_ignored_limit_of_the_app_once_for_each_node(
+    inventory: Inventory, copied: int | None
+) -> None:
+    inventory.nodes("name: a, pool: gevent")
+    manifest = limited(x=(copied, None), y=(copied, None)) | {"settings": {"task_soft_time_limit": 60}}
+    assert subjects("pool-ignores-time-limits", inventory.load(), manifest) == [
+        "node a (gevent): task_soft_time_limit is 60"
+    ]
+
+
+def test_reports_the_soft_limit_of_an_asyncio_node_only_if_it_runs_plain_functions(
+    inventory: Inventory,
+) -> None:
+    inventory.nodes("name: a, pool: asyncio, soft_time_limit: 9")
+    manifest = limited(work=(None, None))
+    assert subjects("pool-ignores-time-limits", inventory.load(), manifest) == [
+        "node a (asyncio): soft_time_limit is 9"
+    ]
+    assert not subjects("pool-ignores-time-limits", inventory.load(), manifest | {"async": {"work": None}})
+
+
 def test_names_the_limit_that_covers_the_longest_task(inventory: Inventory) -> None:
     advice = fix("time-limit-above-node", inventory.load(), limited(a=(None, 9_000.5), b=(None, 7_200)))
     assert advice.endswith("`{name: io, time_limit: 9001}`")
@@ -149,10 +194,12 @@ def test_an_accepted_finding_is_counted_and_shown_only_for_new_subjects(inventor
     with pytest.raises(ReleaseError, match="first: soft_time_limit") as refused:
         app_report.refuse_errors(Report.of(inventory.load(), limited(first=(4, 2))))
     assert "add soft-limit-above-hard to the inventory's `accepted_findings`" in refused.value.next_step
-    inventory.settings(accepted_findings="accepted_findings: [soft-limit-above-hard]")
+    inventory.settings(
+        accepted_findings="accepted_findings: [soft-limit-above-hard, pool-ignores-time-limits]"
+    )
     before = Report.of(inventory.load(), limited(first=(4, 2)))
     app_report.refuse_errors(before)
-    assert before.summary().endswith("1 accepted")
+    assert before.summary().endswith("2 accepted")
     assert ("first" in before.text(), "first" in before.text(everything=True)) == (False, True)
     after = Report.of(inventory.load(), limited(first=(4, 2), second=(4, 2)), known=before.marks())
     assert ("first" in after.text(), "second" in after.text()) == (False, True)

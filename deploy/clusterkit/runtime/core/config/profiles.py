@@ -19,6 +19,9 @@ FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
 #: The number of GPUs that the processes of a prefork node share.
 GPUS_VARIABLE: Final = "CLUSTERKIT_GPUS"
+#: Time limit -> the pools that enforce it for plain functions, as on stock Celery 5.7. For async tasks,
+#: `worker.execute.coroutines` enforces both limits on the other pools that can run them.
+ENFORCING_POOLS: Final = {"time_limit": ("prefork", "gevent"), "soft_time_limit": ("prefork",)}
 #: Utilization of slots or CPU cores from which autosizing and `worker tune` count a worker as saturated.
 FULL: Final = 0.9
 #: Fraction of the available memory that additional processes may use.

@@ -32,6 +32,7 @@ from clusterkit.runtime.contract.replies import (
     Outcomes,
 )
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
 from clusterkit.runtime.util.suggest import did_you_mean
 from clusterkit.runtime.util.watchdog import STOP_VARIABLE
 from clusterkit.runtime.worker.node.workload import slot_usage
@@ -53,9 +54,6 @@ REFUSED: Final = {
     "pool_restart": "restart the node with clusterkit cluster restart, which loses no task",
     "shutdown": "the node would be restarted; use clusterkit host drain or clusterkit cluster down",
 }
-#: The pools that support hard and soft time limits for every task. `coroutines` adds both for async tasks.
-_HARD_LIMITS: Final = {"prefork", "gevent"}
-_SOFT_LIMITS: Final = {"prefork"}
 #: The stop timeout in seconds after `HURRY_COMMAND`.
 _SHORT_STOP: Final = 10.0
 
@@ -109,12 +107,13 @@ def time_limit(
     """Set a task's time limits in seconds, until the worker restarts. None means the worker's default."""
     if unknown := _unknown("task", task_name, state.app.tasks):
         return unknown
-    for kind, limit, pools in (("hard", hard, _HARD_LIMITS), ("soft", soft, _SOFT_LIMITS)):
+    for kind, limit, key in (("hard", hard, "time_limit"), ("soft", soft, "soft_time_limit")):
         if limit is None:
             continue
         if isinstance(limit, bool) or not isinstance(limit, int | float) or limit <= 0:
             return _refused(f"a {kind} time limit must be a number of seconds above 0, not {limit!r}")
-        if _pool(state) not in pools and not hasattr(state.app.tasks[task_name].Request, "default_limits"):
+        is_async = hasattr(state.app.tasks[task_name].Request, "default_limits")
+        if _pool(state) not in ENFORCING_POOLS[key] and not is_async:
             return _refused(f"the pool {_pool(state)} does not support {kind} time limits")
     task = state.app.tasks[task_name]
     task.time_limit, task.soft_time_limit = hard, soft  # type: ignore[assignment, unused-ignore]

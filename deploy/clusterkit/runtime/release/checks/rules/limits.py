@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
@@ -63,6 +64,32 @@ def soft_limit_unreached(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
             for node in review.nodes_of(cluster, manifest, task):
                 if (warns := soft or node.soft_time_limit or 0) >= (kills := hard or node.time_limit):
                     yield f"{task} on node {node.name}: soft_time_limit is {warns:g}, time_limit is {kills:g}"
+
+
+@rule(
+    "warning",
+    "the node's pool does not enforce these time limits, so the tasks keep running",
+    fix="set `pool: prefork` for the node, or route the tasks to a prefork node. Otherwise, give each"
+    " blocking call a timeout (docs/howto/pools.md)",
+)
+def pool_ignores_time_limits(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """As on stock Celery, only prefork raises `SoftTimeLimitExceeded`, and gevent has only the hard limit.
+
+    Both limits apply to an [`async def` task](../howto/async.md). A limit that a caller passes to
+    `apply_async` is ignored in the same way, but the check cannot see it.
+    """
+    settings, options = manifest.get("settings", {}), manifest.get("options", {})
+    for task in review.required_tasks(options.keys() - manifest.get("async", {}).keys()):
+        for node in review.nodes_of(cluster, manifest, task):
+            for key in (key for key, pools in ENFORCING_POOLS.items() if node.pool not in pools):
+                own, of_app = options[task].get(key), settings.get(f"task_{key}")
+                where = f"node {node.name} ({node.pool})"
+                if own and own != of_app:  # Celery 5.7 copies the app's limit to each task
+                    yield f"{task} on {where}: {key} is {own}"
+                elif of_app:
+                    yield f"{where}: task_{key} is {of_app}"
+                elif key == "soft_time_limit" and node.soft_time_limit:  # every node has a hard limit
+                    yield f"{where}: {key} is {node.soft_time_limit}"
 
 
 @rule(
