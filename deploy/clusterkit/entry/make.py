@@ -96,7 +96,6 @@ def variables(command: Any) -> dict[str, Variable]:
 
 def _variable(parameter: Any) -> Variable:
     option = parameter.param_type_name == "option"
-    # A metavar may have brackets and dots, as in `[ID]...`.
     word = parameter.opts[0] if option else (parameter.metavar or parameter.name)
     words = (*parameter.opts[:1], *parameter.secondary_opts[:1]) if option else ()
     many = parameter.nargs == -1 or (option and parameter.multiple)

@@ -20,7 +20,7 @@ from clusterkit.ops.common.errors import ComparisonError, PreflightError
 def compare(
     function: Annotated[
         str,
-        typer.Argument(metavar="[TASK]", help="Your own function to run, as module:function."),
+        typer.Argument(metavar="TASK", help="Your own function to run, as module:function."),
     ] = "",
     arguments: Annotated[
         str,

@@ -19,7 +19,7 @@ from clusterkit.runtime.errors import BadInputError
 
 @locking
 def drill(
-    name: Annotated[str, typer.Argument(metavar="[DRILL]", help="A drill's name, all, or random.")] = "all",
+    name: Annotated[str, typer.Argument(metavar="DRILL", help="A drill's name, all, or random.")] = "all",
     cluster: ClusterName = DEFAULT_CLUSTER,
     tasks: Annotated[int, typer.Option(min=1, help="Minimum number of tasks per drill.")] = 10_000,
     rate: Annotated[float, typer.Option(min=1, help="Tasks to send per second.")] = 200.0,

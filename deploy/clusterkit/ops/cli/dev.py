@@ -12,7 +12,7 @@ from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 Source = Annotated[str, typer.Option("--app-source", help="Folder to run. Default: `app_source`.")]
-Command = Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="The program and its arguments.")]
+Command = Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")]
 
 
 @locking

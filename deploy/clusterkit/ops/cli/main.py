@@ -358,7 +358,7 @@ def logs(
 @locking
 def restart(
     services: Annotated[
-        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Services to restart. Default: all.")
+        list[str] | None, typer.Argument(metavar="SERVICE", help="Services to restart. Default: all.")
     ] = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
     timeout: broker.Timeout = 120,
@@ -550,8 +550,9 @@ def bundle(
 
 
 app.command()(dev.dev)
-app.command(context_settings={"allow_interspersed_args": False})(dev.run)
-app.command("exec", context_settings={"allow_interspersed_args": False})(dev.execute)
+_RUNS = {"allow_interspersed_args": False}
+app.command(options_metavar="[OPTIONS] --", context_settings=_RUNS)(dev.run)
+app.command("exec", options_metavar="[OPTIONS] --", context_settings=_RUNS)(dev.execute)
 
 
 @app.command()

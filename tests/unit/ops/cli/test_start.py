@@ -41,6 +41,21 @@ def test_imports_only_the_slow_packages_that_it_needs(
 
 
 @pytest.mark.parametrize(
+    ("words", "arguments"),
+    [
+        ("run", "-- {COMMAND}..."),
+        ("exec", "-- {COMMAND}..."),
+        ("failed retry", "[ID]..."),
+        ("cluster restart", "[SERVICE]..."),
+        ("cluster rollback", "[RELEASE]"),
+    ],
+)
+def test_the_usage_line_has_one_pair_of_brackets_for_an_argument(words: str, arguments: str) -> None:
+    output = CliRunner().invoke(main.app, [*words.split(), "--help"]).output
+    assert output.splitlines()[0].endswith(f"{words} [OPTIONS] {arguments}")
+
+
+@pytest.mark.parametrize(
     "words", ["", "cluster", "cluster up", "cluster import", "task", "task list", "submit"]
 )
 def test_help_is_the_same_without_the_options_of_other_commands(words: str) -> None:

@@ -78,7 +78,7 @@ def release(
 @locking
 def rollback(
     release_id: Annotated[
-        str, typer.Argument(metavar="[RELEASE]", help="Release ID. Default: the previous one.")
+        str, typer.Argument(metavar="RELEASE", help="Release ID. Default: the previous one.")
     ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
     canary: Canary = "",

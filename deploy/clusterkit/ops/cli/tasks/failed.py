@@ -42,7 +42,7 @@ _UNKNOWN = "found nothing, but tasks may have failed"
 
 commands = command_group("List, retry and drop failed tasks and dead letters.")
 
-Names = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Task IDs or ID prefixes.")]
+Names = Annotated[list[str] | None, typer.Argument(metavar="ID", help="Task IDs or ID prefixes.")]
 Error = Annotated[str, typer.Option("--error", help="Filter by text in the exception's class or message.")]
 Release = Annotated[str, typer.Option("--release", help="Filter by the release that ran or sent the task.")]
 All = Annotated[bool, typer.Option("--all", help="Select all failed tasks, or all dead letters.")]

@@ -34,7 +34,7 @@ TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task's ID, whole 
 @commands.command()
 def search(
     text: Annotated[
-        str, typer.Argument(metavar="[TEXT]", help="An ID, or whole words of the name, arguments or error.")
+        str, typer.Argument(metavar="TEXT", help="An ID, or whole words of the name, arguments or error.")
     ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
     state: Annotated[
