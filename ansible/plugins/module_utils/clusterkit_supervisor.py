@@ -55,6 +55,10 @@ _NO_WAIT = False
 # Seconds allowed for one call, for supervisord to start, and for it to exit.
 _CALL_TIMEOUT, _START_TIMEOUT, _EXIT_TIMEOUT = 10, 15, 20
 
+# Seconds allowed for rereading the configuration. supervisord's parser needs quadratic time for a variable:
+# 0.25 s of CPU time for each program at Linux's limit of 128 KiB, and the machine may be busy.
+_REREAD_TIMEOUT = 300
+
 # Seconds allowed for a program to exit after SIGKILL.
 _KILL_TIMEOUT = 15
 
@@ -63,8 +67,8 @@ _OPEN_FILES = 65536
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=_CALL_TIMEOUT)
+    def __init__(self, path: str, timeout: float) -> None:
+        super().__init__("localhost", timeout=timeout)
         self._path = path
 
     def connect(self) -> None:
@@ -74,12 +78,12 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class _UnixTransport(xmlrpc.client.Transport):
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, timeout: float) -> None:
         super().__init__()
-        self._path = path
+        self._path, self._timeout = path, timeout
 
     def make_connection(self, host: Any) -> http.client.HTTPConnection:  # noqa: ARG002
-        return _UnixConnection(self._path)
+        return _UnixConnection(self._path, self._timeout)
 
 
 class _FaultError(ServiceManagerError):
@@ -121,12 +125,15 @@ class Supervisor:
         self.files = FileSet(module)
         # Size of each service's log in bytes before it was started.
         self._log_offsets: dict[str, int] = {}
-        transport = _UnixTransport(str(self._layout.socket))
-        self._server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
 
     def _call(self, method: str, *arguments: object, tolerated: tuple[int, ...] = ()) -> Any:
+        timeout = _REREAD_TIMEOUT if method == "reloadConfig" else _CALL_TIMEOUT
+        transport = _UnixTransport(str(self._layout.socket), timeout)
+        server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
         try:
-            return getattr(self._server.supervisor, method)(*arguments)
+            return getattr(server.supervisor, method)(*arguments)
+        except TimeoutError:
+            raise TimeoutError(f"supervisord did not answer {method} within {timeout} s; try again") from None
         except xmlrpc.client.Fault as fault:
             if fault.faultCode in tolerated:
                 return None

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 import pytest
 from ansible.module_utils.clusterkit_programs import Layout
-from ansible.module_utils.clusterkit_supervisor import Supervisor
+from ansible.module_utils.clusterkit_supervisor import _CALL_TIMEOUT, Supervisor
 
 from clusterkit.runtime.release.environment import VARIABLE, packed
 from tests.support.harness import eventually
@@ -301,6 +301,29 @@ def test_app_environment_variables_reach_the_process_unchanged(supervised: Call,
     assert set(seen.read_bytes().decode().split("\0")) >= {
         f"{name}={value}" for name, value in special_characters.values().items()
     }
+
+
+def test_waits_for_a_supervisord_that_is_slow_to_parse_the_longest_variable(
+    supervised: Call, call: Call, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    supervised([service("a")])
+    supervisord = psutil.Process(states(call, home)["a"]["pid"]).parent()
+    assert supervisord
+    reread, resume = Supervisor._reread, threading.Timer(_CALL_TIMEOUT + 1, supervisord.resume)
+
+    def starved(self: Supervisor) -> Any:
+        if not resume.ident:
+            supervisord.suspend()
+            resume.start()
+        return reread(self)
+
+    monkeypatch.setattr(Supervisor, "_reread", starved)
+    value = "x" * 131_000
+    result = supervised([service("a", secret_environment={VARIABLE: value})])
+    resume.join()
+    assert not result["failed"], result["msg"]
+    process = psutil.Process(states(call, home)["a"]["pid"])
+    wait_for(lambda: process.environ().get(VARIABLE) == value, "it has the variable")
 
 
 def test_files_are_written_before_the_services_start_and_only_when_they_differ(

@@ -110,12 +110,13 @@ def load(cluster: Cluster) -> AppEnvironment:
         },
         reader.certificate(),
     )
-    reader.problems += [
-        f"the variables of {service} exceed {_MAX_LENGTH:,} characters in total, secret files included:"
-        " let the app read large values from another place"
-        for service, text in resolved.to_ansible().items()
-        if len(text) > _MAX_LENGTH
-    ]
+    for service, variables in resolved.services.items():
+        if (length := len(packed(variables))) > _MAX_LENGTH:
+            _, largest = max((len(packed({name: value})), name) for name, value in variables.items())
+            reader.problems.append(
+                f"the variables of {service} take {length:,} bytes in Base64, but {_MAX_LENGTH:,} is the"
+                f" limit on Linux: let the app read the largest, {largest}, from another place"
+            )
     if reader.problems:
         raise PreflightError(
             "nothing was changed; some variables or secrets cannot be used:",

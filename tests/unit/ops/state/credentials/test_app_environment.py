@@ -104,7 +104,8 @@ def test_reports_all_missing_secrets_with_their_location(
         ("hunter2", "is not a YAML mapping"),
         ("hunter2: [", "is not a YAML mapping"),
         ("DATABASE: hunter2\\0", "contains a NUL"),
-        (f"DATABASE: {'hunter2' * 20_000}", "the variables of worker-io exceed 131,000 characters"),
+        pytest.param(f"DATABASE: {'hunter2' * 20_000}", "read the largest, DATABASE, from", id="too long"),
+        pytest.param("DATABASE: " + "\u20ac" * 17_000, "131,000 is the", id="not ASCII"),
     ],
 )
 def test_rejects_invalid_values_without_showing_them(complete: Inventory, content: str, message: str) -> None:
