@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, EXCHANGE
 from clusterkit.ops.queues import transport
@@ -20,6 +21,7 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
 from clusterkit.runtime.contract.headers import DEATHS, ORIGIN
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor import timetable
 from tests.support.commands import forkserver
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
@@ -170,6 +172,23 @@ def test_expired_task_is_dead_lettered_and_replays_only_with_force(
     clusterkit(cluster, "failed", "retry", "--dead", sent.id, code=10)
     clusterkit(cluster, "failed", "retry", "--dead", sent.id, "--force")
     assert sent.get(timeout=WAIT_TIMEOUT) == "late"
+    assert listed(cluster) == []
+
+
+@pytest.mark.gate
+def test_expired_periodic_run_is_discarded_and_leaves_no_dead_letter(cluster: LocalCluster) -> None:
+    app = operator_app(cluster.model)
+    options = {"queue": "io", "expires": 0.001}
+    entry = RedBeatSchedulerEntry("brief", "tasks.probes.echo", 3_600, ["late"], options=options, app=app)
+    entry.save()
+    try:
+        with without_consumer(cluster, "io"):
+            task_id = timetable.run(app.backend.client, "brief")
+        eventually(
+            lambda: app.AsyncResult(task_id).state == "REVOKED", what="it has expired", cluster=cluster
+        )
+    finally:
+        entry.delete()
     assert listed(cluster) == []
 
 

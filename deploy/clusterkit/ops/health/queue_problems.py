@@ -87,7 +87,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     if facts.unchecked:
         yield Finding(f"the queues' replicas could not be checked: {facts.unchecked}", "try again")
     if DEAD_LETTERS in queues and (dead := queues[DEAD_LETTERS].ready):
-        what = f"{counted(dead, 'dead letter')}, which no worker could run"
+        what = f"{counted(dead, 'dead letter')}: expired, rejected or redelivered too often"
         yield Finding(what, cluster.command("failed list --dead"), Severity.REMARK)
     yield from _obsolete(cluster, queues, declared["bindings"])
 

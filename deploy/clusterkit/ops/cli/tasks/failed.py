@@ -80,7 +80,7 @@ def list_failed(
 ) -> None:
     """Count failed tasks or dead letters by error, and list the newest.
 
-    A failed task raised an exception. A dead letter is a message that no worker could run.
+    A failed task raised an exception. A dead letter is a message that expired or could not be run.
     No message is removed, even if the command is killed.
 
     \b

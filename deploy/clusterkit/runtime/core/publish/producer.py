@@ -27,7 +27,7 @@ from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import hidden_arguments, priority_order, publish_ids, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
+from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import argsrepr, connecting, priorities, refusals, sender, tracing
@@ -91,6 +91,10 @@ class Producer(BaseProducer):
             MessageTooLargeError: the message exceeds the broker's limit. Nothing was sent.
             amqp.exceptions.ChannelError: the queue or exchange does not exist.
         """
+        if options.get("expiration") is not None and ENTRY in (options.get("headers") or ()):
+            # The broker would keep each expired periodic run as a dead letter, although the next run
+            # replaces it. A worker discards it, because it has the header `expires`.
+            del options["expiration"]
         with server_waits.request():
             return self._publish_until_confirmed(body, args, options)
 
