@@ -20,6 +20,7 @@ import pytest
 from ansible.module_utils.clusterkit_programs import Layout
 from ansible.module_utils.clusterkit_supervisor import _CALL_TIMEOUT, Supervisor
 
+from clusterkit.ops.health import services
 from clusterkit.runtime.release.environment import VARIABLE, packed
 from tests.support.harness import eventually
 from tests.support.inputs import special_characters
@@ -199,6 +200,16 @@ def test_ready_file_ends_the_wait_for_a_starting_service(supervised: Call, call:
     applied = supervised([service("a", command, start_seconds=120)], wait=False)
     (started,) = wait_for_start(call, home, applied)["services"]
     assert started["state"] == "STARTING"
+
+
+def test_the_status_waits_until_a_starting_service_has_started_or_failed(
+    supervised: Call, home: Path
+) -> None:
+    crash = service("b", "/bin/sleep 0.5", start_seconds=2)
+    supervised([service("a", start_seconds=2), crash], wait=False)
+    cluster: Any = SimpleNamespace(hosts=["localhost"], home=home, state_dir=home)
+    a, b = services.of_supervisor(cluster).services
+    assert (a.state, b.state != "running") == ("running", True)
 
 
 def test_ready_file_of_another_process_hides_no_late_failure(

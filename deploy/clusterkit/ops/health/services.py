@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 #: Seconds that a host or supervisord has to reply.
 TIMEOUT: Final = 3
+#: A worker node's `start_seconds`, plus supervisord's polling interval and rounding.
+_START_TIMEOUT: Final = 5
 #: The last line of a host's output: its Unix time.
 _CLOCK: Final = re.compile(r"now=(\d{10})")
 #: A `grep` line with one of the kit's own keys in a unit file: service, key, value.
@@ -201,7 +203,7 @@ def of_supervisor(cluster: Cluster) -> Hosts:
         return Hosts(())
     address = _options(directory / "supervisord.conf")["supervisorctl"]["serverurl"]
     try:
-        known = _programs(address.removeprefix("unix://").replace("%%", "%"))
+        known = _settled_programs(address.removeprefix("unix://").replace("%%", "%"))
     except httpx.ConnectError:  # supervisord is not running, so no service is
         known = {}
     except httpx.HTTPError:
@@ -237,6 +239,22 @@ def _with_dev(deployed: list[_Service], session: dev_session.DevSession) -> Iter
         mark = _RETIRED if process.stopping else ""
         state, uptime = ("RUNNING", int(time.time() - process.started)) if process.pid else ("EXITED", 0)
         yield _Service("~dev", process.name, mark, state, process.pid, uptime)  # "~" sorts last
+
+
+def _settled_programs(socket: str) -> dict[str, dict[str, Any]]:
+    """Return `_programs` once none is starting, or after `_START_TIMEOUT`.
+
+    A release returns when its services are ready. supervisord calls them starting until `start_seconds` have
+    passed, as it does a service that is about to crash again.
+    """
+    deadline = time.monotonic() + _START_TIMEOUT
+    while True:
+        programs = _programs(socket)
+        if time.monotonic() > deadline or all(
+            program["state"] != "STARTING" for program in programs.values()
+        ):
+            return programs
+        time.sleep(0.2)
 
 
 def _programs(socket: str) -> dict[str, dict[str, Any]]:
