@@ -68,6 +68,9 @@ def test_tasks_succeed_after_a_database_restart(app: Celery, database: Postgres)
         for sent in [app.send_task("orders.tasks.acount", [how]) for how in WAYS * 5]:
             assert sent.get(timeout=WAIT_TIMEOUT)
 
+    if not run(app, "shipped"):  # the test above belongs to another tier
+        run(app, "place", "tea")
+        eventually(lambda: run(app, "shipped"), what="the order is shipped")
     work()
     database.stop()
     database.start()
