@@ -157,3 +157,12 @@ def test_a_wrong_url_and_password_are_named(lab: LabCluster, receivers: Receiver
     lab.wait_for_problems(problem)
     overview = urls.flower(lab.model, "h1")
     eventually(lambda: problem in page(lab, overview), what="the Overview reports it", every=2)
+    lab.on("h2", "systemctl stop clusterkit-metrics")
+    try:
+        errors(lab, 7)  # the status reports only recent failures
+        eventually(
+            lambda: all(text in str(lab.status()["problems"]) for text in ("service metrics on h2", problem)),
+            what="a stopped service does not hide the receiver",
+        )
+    finally:
+        lab.on("h2", "systemctl start clusterkit-metrics")

@@ -210,9 +210,12 @@ def query(
     if doctor or facts.errors or facts.unknown:  # the other services cannot work without the servers
         return facts
     services = facts.hosts.services
-    if facts.write_error or any(service.state not in {"running", RETIRING} for service in services):
-        # Unhealthy anyway, so do not wait. But the operator must know which replicas have the results.
-        ends, services = 0, tuple(service for service in services if service.name == "valkey")
+    stopped = {service.name for service in services if service.state not in {"running", RETIRING}}
+    if facts.write_error or stopped:
+        # Unhealthy anyway, so do not wait. But the operator must know which replicas have the results, and
+        # whether alerts arrive. The latter query goes through the monitor's other services.
+        checked = {"valkey"} if stopped & {"proxy", "flower", "prometheus"} else {"valkey", "alertmanager"}
+        ends, services = 0, tuple(service for service in services if service.name in checked)
     return replace(facts, failed_jobs=jobs.check(cluster, services, ends - time.monotonic(), report))
 
 
