@@ -98,7 +98,7 @@ def list_alerts(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
         ]
         for entry in listing["silences"]
     ]
-    _print_table("Silences", ("id", "of", "ends", "by", "reason"), rows)
+    _print_table("Silences", ("id", "alert", "ends", "by", "reason"), rows)
 
 
 @commands.command()

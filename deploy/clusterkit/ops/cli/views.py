@@ -98,7 +98,7 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
         age = datetime.now(UTC) - datetime.fromisoformat(status.backup)
         yield "backup", f"{duration(int(age.total_seconds()))} ago"
     elif status.certificates:  # private clusters have no certificates and need no backup
-        yield "backup", "none was made on this machine"
+        yield "backup", "no backup has been made from this machine"
 
 
 def _print(console: Console, label: str, text: str, style: str = "bold") -> None:

@@ -67,7 +67,7 @@ def check(
     )
     advice = f"find the reason with `{cluster.command('alerts test')}`"
     refusals = (
-        Finding(problem.what, f"see until when with `{cluster.command('alerts list')}`", Severity.REMARK)
+        Finding(problem.what, f"list the silences with `{cluster.command('alerts list')}`", Severity.REMARK)
         if problem.is_remark
         else Finding(problem.what, advice, blocks=False)
         for problem in sorted(jobs.refusals)

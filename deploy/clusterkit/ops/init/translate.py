@@ -254,10 +254,7 @@ def _add_variables(result: Translation, workers: dict[str, Service], services: l
     result.env_files = [
         name for name in worker.env_files if all(name in each.env_files for each in workers.values())
     ]
-    result.taken += [
-        f"{name}: all its variables, through `env_file`; `environment` overrides them"
-        for name in result.env_files
-    ]
+    result.taken += [f"{name}: all its variables, as `env_file`" for name in result.env_files]
     in_files = {name: value for file in result.env_files for name, value in worker.env_files[file].items()}
     shared = set.intersection(*map(_values, workers.values()))
     common = {name: each for name, each in worker.variables.items() if (name, each.value) in shared}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.cli.console import print_json, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, InterruptedByUserError, report
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +37,7 @@ def print_once(found: Status, *, as_json: bool) -> None:
     if found.problems:
         kind = ClusterUnhealthyError if found.broker_version else ClusterUnreachableError
         raise kind(
-            f"{len(found.problems)} problem(s) with cluster {found.cluster!r}: {found.problems[0]}",
+            f"cluster {found.cluster!r} has {counted(len(found.problems), 'problem')}: {found.problems[0]}",
             next_step=found.next_step,
         )
 

@@ -139,7 +139,7 @@ _REPLACED: Final = {
     " result_backend_max_sleep_between_retries_ms": ("retries for 30 or 90 s; forever in a service", _STORE),
     "task_send_sent_event": (
         "False",
-        "clusterkit sends `task-sent` itself, in batches; that of a producer reaches only the task history",
+        "clusterkit sends `task-sent` itself, in batches; a producer's events go only to the task history",
     ),
     "event_queue_durable event_queue_exclusive event_queue_expires event_queue_prefix event_queue_ttl": (
         "Celery's default in Flower",

@@ -154,9 +154,9 @@ def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "these host names exist only inside the app's Compose project",
-    fix="if the service is only Celery's broker or result backend, accept this finding. Otherwise, set an"
-    " address that the workers can reach in the cluster's `environment` or `secrets`, or include"
-    " `clusterkit compose export` in that project (docs/howto/compose.md)",
+    fix="set an address that the workers can reach in the cluster's `environment` or `secrets`. If the app"
+    " uses the variable only for Celery's broker or result backend, accept this finding. To run the workers"
+    " inside that project, see docs/howto/compose.md",
 )
 def compose_host(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """A variable names a Compose service, such as `db`. Only `clusterkit check` and `init` look for this.
