@@ -106,7 +106,7 @@ def test_chords_delays_and_dead_letters_reach_the_caller(app: Celery) -> None:
 def test_a_release_loses_no_task_and_counts_the_warning(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     with Load(cluster, rate=5) as load:
-        assert "compatibility: nothing new; 0 errors" in cluster.make("cluster-release").stderr
+        assert "findings about the app: nothing new; 0 errors" in cluster.make("cluster-release").stderr
     eventually(load.done, what="all tasks finish", cluster=cluster)
     assert {execution.version for execution in load.executions()} == {"one", "two"}
 

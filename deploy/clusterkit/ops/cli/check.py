@@ -64,7 +64,7 @@ def check(
         lines = {
             "checked": f"{loaded.celery_app}: {counted(done.tasks, 'task')}; queues: {len(done.queues)}",
             "started": ", ".join(done.started),
-            "not tried": ", ".join(done.untried),
+            "skipped": ", ".join(done.untried),
             "found": f"{report.summary()}; see --all, {REFERENCE}" if report.findings else "nothing",
             "note": GENERAL,
             "docs": str(resources.DOCS) if resources.INSTALLED else "",

@@ -341,7 +341,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
     """Print the deployed worker nodes, the cluster's URLs and suggested next commands."""
     show_guarantees(deployed.servers, console)
     table = new_table(
-        f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
+        f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "test task took", right=("slots",)
     )
     for node in (node for node in deployed.nodes if not node.retiring):
         answers = _answers(deployed.probes, node)

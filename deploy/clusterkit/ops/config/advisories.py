@@ -191,7 +191,7 @@ def _rabbitmq_fix(cluster: Cluster, version: str, minimum: str) -> str:
     upgrade = cluster.command("broker upgrade")
     steps = broker_versions.describe_steps(version, minimum, upgrade) or f"run {upgrade}"
     if not cluster.rabbitmq_packages:
-        return f"set `rabbitmq_packages` to `upstream` or another source of RabbitMQ; {steps}"
+        return f"set `rabbitmq_packages` to `upstream`, for example. Then {steps}"
     return f"{steps}; if that finds nothing newer, no fix is available from `rabbitmq_packages`"
 
 

@@ -56,7 +56,7 @@ def enforce(
         return
     count = f"{report.summary()}; {cluster.command('check', '--all')} shows all findings"
     if not report.new:
-        notify(f"compatibility: nothing new; {count}")
+        notify(f"findings about the app: nothing new; {count}")
         return
     since = "" if report.known is None else ", new since the last deployment"
-    notify(f"compatibility{since}:\n{report.describe(report.new)}\n\n{count}")
+    notify(f"findings about the app{since}:\n{report.describe(report.new)}\n\n{count}")

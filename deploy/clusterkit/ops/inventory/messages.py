@@ -106,7 +106,10 @@ def _model_at(path: KeyPath) -> type[BaseModel]:
 
 
 def _wrong_type(wanted: str, value: Any) -> str:
-    message = f"must be {_KINDS.get(wanted, wanted)}, not {describe_value(value)}"
+    kind = _KINDS.get(wanted, wanted)
+    if value is None:
+        return f"has no value: write {kind}, or delete the line"
+    message = f"must be {kind}, not {describe_value(value)}"
     if wanted == "int" and isinstance(value, str) and value.removeprefix("-").isdecimal():
         return f"{message}: write {int(value)}"  # YAML also reads an unquoted 08 as a string.
     return message

@@ -110,6 +110,7 @@ def _errors(log: str) -> dict[str, str]:
     for line in log.splitlines():
         fields = {key: quoted.replace('\\"', '"') or plain for key, quoted, plain in _FIELD.findall(line)}
         error = re.sub(r'https?://[^\s"]*[^\s":]', "URL", fields.get("err", ""))
+        error = error.replace('channel "": ', "")  # a Slack webhook has its own channel, so none is set
         if attempt := _ATTEMPT.search(line):
             errors[fields["receiver"]] = "" if attempt[1] == "success" else error or "failed"
         elif refusal := _REFUSAL.match(error):

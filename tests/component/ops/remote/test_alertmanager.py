@@ -180,6 +180,7 @@ def test_the_test_names_each_receiver_that_refuses_and_shows_no_secret(
     assert isinstance(error, ClusterUnhealthyError)
     assert str(error) == "the test alert did not reach down, mail, slack, webhook"
     assert re.search("404.*no_service", errors["slack"])
+    assert "channel" not in errors["slack"]
     assert "535" in errors["mail"]
     assert "400" in errors["webhook"], "Slack refuses Alertmanager's own JSON"
     assert "connection refused" in errors["down"]

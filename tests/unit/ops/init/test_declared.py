@@ -365,9 +365,9 @@ def test_takes_the_grace_period_and_names_the_other_keys(tmp_path: Path) -> None
     assert loader.load("compose", tmp_path).stop_timeout == 90
     assert found
     assert found.declared.omitted == [
-        "compose.yaml:2: `user`",
-        "compose.yaml:3: `stop_grace_period`",
-        "compose.yaml:3: `stop_signal`",
+        "compose.yaml:2: the Compose key `user`",
+        "compose.yaml:3: the Compose key `stop_grace_period`",
+        "compose.yaml:3: the Compose key `stop_signal`",
     ]
 
 

@@ -486,7 +486,7 @@ MISTAKES = {
     ),
     "nothing for a number": (
         {"result_expires": "result_expires:"},
-        "7: result_expires: must be an integer, not empty",
+        "7: result_expires: has no value: write an integer, or delete the line",
     ),
     "a list for a mapping": (
         {"queues": "queues: [default]"},

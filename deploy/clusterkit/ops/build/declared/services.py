@@ -186,7 +186,9 @@ class Project:
             except OSError as error:
                 service.warnings.append(f"{service.image_place} cannot be read: {error.strerror}")
         unread = {key for key in unread if not _COVERED.fullmatch(key)}
-        service.omitted += [f"{places[key.partition('.')[0]]}: `{key}`" for key in sorted(unread)]
+        service.omitted += [
+            f"{places[key.partition('.')[0]]}: the Compose key `{key}`" for key in sorted(unread)
+        ]
         self._add_variables(service, definition, dotenv)
         image = service.image
         mounts = (f"{text}:".split(":") for text in definition.volumes)

@@ -136,7 +136,10 @@ _REPLACED: Final = {
         "a broker failover takes time",
     ),
     "result_backend_max_retries result_backend_base_sleep_between_retries_ms"
-    " result_backend_max_sleep_between_retries_ms": ("retries for 30 or 90 s; forever in a service", _STORE),
+    " result_backend_max_sleep_between_retries_ms": (
+        "a producer retries for 30 s, or 90 s if the store has replicas; a service retries forever",
+        _STORE,
+    ),
     "task_send_sent_event": (
         "False",
         "clusterkit sends `task-sent` itself, in batches; a producer's events go only to the task history",

@@ -593,7 +593,7 @@ def test_shows_a_finding_until_a_deployment_has_completed_with_it(start: Start) 
     assert "differences.md" in shown()
     assert "tasks.a: debounce" in shown()
     step.activate((("h1",),), step.new_entry())
-    assert shown().startswith("compatibility: nothing new; 0 errors, 1 warning, ")
+    assert shown().startswith("findings about the app: nothing new; 0 errors, 1 warning, ")
     hosts.manifest["unprefixed"]["tasks.b"] = ["debounce"]
     assert [word in shown() for word in ("tasks.a", "tasks.b", "differences.md")] == [False, True, False]
     step.activate((("h1",),), None)

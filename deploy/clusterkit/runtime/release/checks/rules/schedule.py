@@ -50,7 +50,7 @@ def duplicated_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
 @rule(
     "info",
-    "only the app's scheduler class can tell whether it loads these entries",
+    "only the app's scheduler class can tell whether it loads some entries",
     fix="after the deployment, check that clusterkit schedule list has them",
 )
 def unchecked_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:

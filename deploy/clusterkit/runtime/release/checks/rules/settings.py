@@ -54,7 +54,7 @@ def _needs_decision(manifest: Manifest, name: str) -> bool:
 
 @rule(
     "info",
-    "clusterkit overrides these settings of the app",
+    "clusterkit overrides some of the app's settings",
     fix="nothing, unless the app relies on one (docs/reference/celery-settings.md)",
 )
 def overridden_settings(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
