@@ -140,6 +140,12 @@ def test_refuses_a_repository_that_another_key_has_signed(lab: LabCluster, packa
 
 
 @pytest.mark.usefixtures("repository")
+def test_plan_says_that_it_does_not_check_the_repository(lab: LabCluster) -> None:
+    notes = json.loads(lab.make("cluster-plan", "JSON=yes").stdout)["notes"]
+    assert any(note.startswith("`rabbitmq_packages` was not checked") for note in notes)
+
+
+@pytest.mark.usefixtures("repository")
 def test_refuses_a_jump(lab: LabCluster) -> None:
     assert '`rabbitmq_series` to "4.2", then "4.3"' in lab.make("broker-upgrade", code=4).stderr
 

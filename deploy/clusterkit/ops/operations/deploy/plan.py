@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.runtime.contract.manifest import Manifest
 
+_PACKAGES_NOT_CHECKED = "`rabbitmq_packages` was not checked; a new broker host installs RabbitMQ from there"
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -61,12 +63,13 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     """
     environment = app_environment.load(cluster)
     # Checking `rabbitmq_packages` would upload them to new brokers.
+    notes = [_PACKAGES_NOT_CHECKED] if cluster.rabbitmq_packages else []
     cluster = existing_servers.checked(existing_servers.resolved(addresses.resolved(cluster))).model_copy(
         update={"rabbitmq_packages": ""}
     )
     record = Record.load(cluster)
     pinned = record.pinned(cluster)
-    notes = [pinned.why_pinned(cluster)] if pinned else []
+    notes += [pinned.why_pinned(cluster)] if pinned else []
     phases = [prepare.PREFLIGHT, prepare.BUILD, *playbook.phases(cluster, "up")]
     with (
         vault.read_only(),
