@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -56,6 +56,8 @@ def flower(
             print_line(f"{url}  user {user} ({role}){note}")
         if not show_passwords:
             print_line(f"passwords: {loaded.command('flower', '--passwords')}")
+    if show_passwords and (removed := secrets.removed_flower_logins(loaded)):
+        print_warnings(f"no longer in `logins`, but valid until the next deployment: {', '.join(removed)}")
     if open_browser and not webbrowser.open(url):
         stderr.print("could not start a browser; open the URL manually")
     if listener:

@@ -73,7 +73,7 @@ def export(  # noqa: PLR0913 - options by name
     environment = app_environment.load(cluster)
     phases = [_BUILD, _IMPORT, _FILES]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: export", phases, console) as progress:
-        secrets = secret_store.without_removed(cluster)
+        secrets = secret_store.without_removed(cluster, progress.notify)
         if not force:
             _check_same_cluster(cluster, target, secrets, debian)
         progress.start(_BUILD)
