@@ -472,7 +472,7 @@ def test_names_what_it_cannot_evaluate(tmp_path: Path) -> None:
         file.write("\ninclude: [absent.yaml]")
     found = detect(tmp_path)
     assert not found.declared.environment | found.declared.secrets
-    for text in (":5: `build.dockerfile_inline`", "raw.env: its variables", ":6: A, ", "run:1: B, "):
+    for text in ("key `build.dockerfile_inline`", "raw.env: its variables", ":6: A, ", "run:1: B, "):
         assert text in "\n".join(found.declared.omitted)
     assert "continuing without absent.yaml" in found.warnings[0]
 
