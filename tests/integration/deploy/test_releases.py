@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from clusterkit.ops.remote.session import administrator
@@ -197,6 +198,33 @@ def test_refuses_a_release_that_needs_an_undeclared_queue(cluster: LocalCluster,
         wait_for_processes(cluster, before)
     finally:
         cluster.settings(**settings)
+
+
+@pytest.mark.gate
+def test_a_release_deploys_the_logins_and_names_the_changes(cluster: LocalCluster, source: Path) -> None:
+    def shown() -> dict[str, Any]:
+        flower: dict[str, Any] = json.loads(cluster.make("flower", "PASSWORDS=1", "JSON=1").stdout)
+        return flower
+
+    def audit_status(user: str, password: str) -> int:
+        url = f"{before['url']}audit"
+        return httpx.get(url, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).status_code
+
+    settings, before = {**APP, "app_source": str(source)}, shown()
+    admin, viewer = (before["passwords"][user] for user in ("admin", "viewer"))
+    cluster.settings(**settings, logins={"admin": "viewer", "ann": "administrator"})
+    try:
+        assert shown()["pending_logins"] == {"admin": "administrator", "viewer": "viewer", "ann": ""}
+        assert "still admits admin (administrator), viewer (viewer)" in cluster.make("flower").stderr
+        assert (audit_status("admin", admin), audit_status("viewer", viewer)) == (200, 403)
+        notes = cluster.make("cluster-release").stderr
+        assert "logins: admin is now viewer, viewer was removed, ann is now administrator" in notes
+        assert shown()["pending_logins"] == {}
+        assert (audit_status("admin", admin), audit_status("viewer", viewer)) == (403, 401)
+    finally:
+        cluster.settings(**settings)
+        cluster.make("cluster-up")
+    assert audit_status("viewer", viewer) == 401, "a login that is added again has a new password"
 
 
 def running_version(cluster: LocalCluster) -> str:

@@ -12,7 +12,6 @@ from clusterkit.ops.cli.console import print_json, print_line, print_warnings, s
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime.contract.logins import PROXY
 
 commands = command_group("Manage the passwords of Flower's logins.")
 
@@ -35,29 +34,31 @@ def flower(
     from clusterkit.ops.config import addresses, servers, urls
     from clusterkit.ops.remote import page_proxy, reachability
     from clusterkit.ops.state.credentials import keystore, secrets
+    from clusterkit.ops.state.records import logins
 
     loaded = load_deployed(cluster, containers=True, connects=False)
     passwords = secrets.saved_flower_passwords(loaded) if show_passwords else {}
-    roles = {**loaded.logins, **({PROXY: "proxy"} if loaded.single_sign_on else {})}
+    roles, pending = logins.roles(loaded), logins.pending(loaded)
     url, listener = urls.flower(loaded), None
     if not as_json and reachability.needs_ssh(loaded, urls.monitors(loaded)):
         listener = socket.create_server(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
     if as_json:
         place = {"password_file": str(keystore.path_of(loaded)), "password_key": "passwords.flower"}
-        print_json({"url": url, "logins": roles, **place, **({"passwords": passwords} if passwords else {})})
+        shown = {"passwords": passwords} if passwords else {}
+        print_json({"url": url, "logins": roles, "pending_logins": pending, **place, **shown})
     else:
         for user, role in roles.items():
             note = f"  password {passwords[user]}" if user in passwords else ""
             if user not in secrets.flower_logins(loaded):
                 note = "  single sign-on"
-            elif show_passwords and not note:
+            if pending.get(user) == "" or (show_passwords and not note):
                 note = "  not deployed yet"
             print_line(f"{url}  user {user} ({role}){note}")
         if not show_passwords:
             print_line(f"passwords: {loaded.command('flower', '--passwords')}")
-    if show_passwords and (removed := secrets.removed_flower_logins(loaded)):
-        print_warnings(f"no longer in `logins`, but valid until the next deployment: {', '.join(removed)}")
+    if outdated := [f"{user} ({role})" for user, role in pending.items() if role]:
+        print_warnings(f"until the next deployment, Flower still admits {', '.join(outdated)}")
     if open_browser and not webbrowser.open(url):
         stderr.print("could not start a browser; open the URL manually")
     if listener:
@@ -75,8 +76,8 @@ def rotate(
 ) -> None:
     """Replace the password of one of Flower's logins.
 
-    Deploys the inventory with the running release, so that only Flower restarts. With Compose, the old
-    password works until you start or export the project again.
+    Deploys the inventory with the running release, including any other edits to it. Without such edits,
+    only Flower restarts. With Compose, the old password works until you start or export the project again.
 
     \b
     Examples:

@@ -31,7 +31,7 @@ from clusterkit.ops.remote.playbook import Failure, Outcome, Task
 from clusterkit.ops.state.credentials import app_environment, variable_changes
 from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records import logins, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
@@ -96,7 +96,7 @@ def up(
         _refuse_running_export(project)
         compose.check_no_broker_is_dropped()
         debian = compose.release(debian)
-        secrets = secret_store.without_removed(cluster, progress.notify)
+        secrets = secret_store.without_removed(cluster)
         built = release.build(cluster, {compose_images.target(debian)}, progress.doing)
         progress.notify(*built.remarks)
         progress.start(_IMAGES)
@@ -138,7 +138,8 @@ def up(
             compose.up()
             changes.save()
             snapshot.save_app_settings(cluster)
-            secret_store.forget(cluster, progress.notify)
+            secret_store.forget(cluster)
+            progress.notify(*logins.record(cluster))
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"], manifest["signatures"], report.marks())
             probes = _verify(_with_replicas(project), environment, progress, compose.command_line("logs"))

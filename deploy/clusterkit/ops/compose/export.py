@@ -18,6 +18,7 @@ from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.records import deployed
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError
 
@@ -73,7 +74,8 @@ def export(  # noqa: PLR0913 - options by name
     environment = app_environment.load(cluster)
     phases = [_BUILD, _IMPORT, _FILES]
     with cluster_lock(cluster), Progress(f"cluster {cluster.name}: export", phases, console) as progress:
-        secrets = secret_store.without_removed(cluster, progress.notify)
+        secrets = secret_store.without_removed(cluster)
+        deployed.update(cluster, logins={})  # nothing tells when the export is started
         if not force:
             _check_same_cluster(cluster, target, secrets, debian)
         progress.start(_BUILD)

@@ -340,7 +340,7 @@ class Deployment:
         is_new = pin or not (self._kept or self.record.runs(self.ready.built.id))
         _activate(self.rollout, is_new=is_new, pinned=pin)
         self._clone.record()
-        _tidy_up(self.cluster, self.progress)
+        _tidy_up(self.cluster)
 
     def verify(self) -> Probes:
         """Probe each queue of each worker node, failing at once if one exits. Then check the scheduler."""
@@ -376,8 +376,8 @@ class Deployment:
         )
 
 
-def _tidy_up(cluster: Cluster, progress: Progress) -> None:
-    secrets.forget(cluster, progress.notify)
+def _tidy_up(cluster: Cluster) -> None:
+    secrets.forget(cluster)
     scale_marks.forget_replaced(cluster)
     session.merge_page_actions(cluster)  # trims the store's list, even if nobody reads the audit log
 

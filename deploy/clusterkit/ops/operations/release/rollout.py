@@ -35,7 +35,7 @@ from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
-from clusterkit.ops.state.records import deployed, releases
+from clusterkit.ops.state.records import deployed, logins, releases
 from clusterkit.ops.state.sharing import old_cluster, snapshot
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -601,6 +601,7 @@ class Rollout:
         snapshot.save_app_settings(cluster)
         self.ready.keys.write_cluster_files(cluster, self.tasks)
         self.ready.app_variables.save()
+        self.progress.notify(*logins.record(cluster))
         if entry:
             record.complete()
         else:

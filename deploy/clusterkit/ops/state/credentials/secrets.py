@@ -183,12 +183,6 @@ def saved_flower_passwords(cluster: Cluster) -> dict[str, str]:
     return {name: saved[name] for name in flower_logins(cluster) if name in saved}
 
 
-def removed_flower_logins(cluster: Cluster) -> list[str]:
-    """Return the logins that have left the inventory, but work until a deployment has called `forget`."""
-    with keystore.Section(cluster, "passwords").opened() as file:
-        return [name for name in file.content.get("flower") or {} if name not in flower_logins(cluster)]
-
-
 def renew_flower(cluster: Cluster, name: str) -> None:
     """Give the login ``name`` a new password."""
     with keystore.Section(cluster, "passwords").opened() as file:
@@ -208,25 +202,27 @@ def retire(cluster: Cluster, roles: Collection[str]) -> None:
     _update(cluster, lambda user: role_of(user) not in roles or user == current.user(role_of(user)))
 
 
-def forget(cluster: Cluster, notify: Callable[[str], None]) -> None:
+def forget(cluster: Cluster) -> None:
     """Delete the passwords of producers, external nodes and people that were removed from the inventory.
 
-    If one of them is added again, its old password therefore does not work. ``notify`` is told the removed
-    logins of Flower, because the first entry of `logins` removes the default ones without naming them.
+    If one of them is added again, its old password therefore does not work.
     """
     current = cluster.own_users
     _update(cluster, lambda user: role_of(user) in current or not user.startswith((PRODUCER, NODE, SCALER)))
-    if removed := removed_flower_logins(cluster):
-        notify(f"removed from Flower's logins: {', '.join(removed)}")
+    forget_flower(cluster)
+
+
+def forget_flower(cluster: Cluster) -> None:
+    """Delete only the passwords of Flower's removed logins. A release deploys those, but not the servers."""
     kept = saved_flower_passwords(cluster)
     with keystore.Section(cluster, "passwords").opened() as file:
         file.save({**file.content, "flower": kept})
 
 
-def without_removed(cluster: Cluster, notify: Callable[[str], None]) -> Secrets:
+def without_removed(cluster: Cluster) -> Secrets:
     """Return `of`, and `forget` the other passwords."""
     current = of(cluster)
-    forget(cluster, notify)
+    forget(cluster)
     return current
 
 

@@ -57,7 +57,7 @@ class Machine(Model):
 
 
 class Deployed(Model):
-    """The whole record. It is empty for a cluster that runs on this machine."""
+    """The whole record. A cluster that runs on this machine has only `logins`."""
 
     versions: dict[Part, Version] = Field(default={})
     hosts: dict[_Word, Machine] = Field(default={})
@@ -66,6 +66,8 @@ class Deployed(Model):
     """With `hosts_from`, the `source_hosts.signature` of `hosts`."""
     skipped: dict[_Word, Stamp] = Field(default={})
     """The hosts that were unreachable during a deployment, and have not caught up."""
+    logins: dict[str, str] = Field(default={})
+    """Flower's logins, with their roles."""
 
 
 def load(cluster: Cluster) -> Deployed:

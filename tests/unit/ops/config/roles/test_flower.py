@@ -72,25 +72,12 @@ def test_a_header_counts_for_nothing_without_single_sign_on(inventory: Inventory
 def test_a_person_who_is_removed_and_added_again_gets_a_new_password(inventory: Inventory) -> None:
     def deploy(*names: str) -> dict[str, str]:
         inventory.settings(**PRIVATE, logins=f"logins: {dict.fromkeys(names, 'viewer')}")
-        return dict(secrets.without_removed(inventory.load(), [].append).flower)
+        return dict(secrets.without_removed(inventory.load()).flower)
 
     inventory.hosts(ONE_HOST)
     first = deploy("ann", "bob")
     assert deploy("ann") == {"ann": first["ann"]}
     assert deploy("ann", "bob")["bob"] != first["bob"]
-
-
-def test_the_first_entry_of_logins_reports_that_it_removes_the_default_ones(inventory: Inventory) -> None:
-    notes: list[str] = []
-    inventory.hosts(ONE_HOST)
-    inventory.settings(**PRIVATE)
-    secrets.without_removed(inventory.load(), notes.append)
-    inventory.settings(**PRIVATE, logins="logins: {ann: administrator}")
-    assert sorted(secrets.removed_flower_logins(inventory.load())) == ["admin", "viewer"]
-    for _ in range(2):
-        secrets.without_removed(inventory.load(), notes.append)
-    assert notes == ["removed from Flower's logins: admin, viewer"]
-    assert secrets.removed_flower_logins(inventory.load()) == []
 
 
 @pytest.mark.parametrize(
