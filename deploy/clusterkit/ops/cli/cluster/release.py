@@ -58,6 +58,8 @@ def release(
     all hosts return to the old release, and the exit code is 8. Ctrl-C also withdraws the new release,
     unless it is not compared with the old one (as with `stop_first`): then run the command again to finish.
 
+    Worker nodes, schedulers and Flower also get any edits to the inventory. The servers need `cluster up`.
+
     \b
     Examples:
       clusterkit cluster release --cluster lab
@@ -91,7 +93,8 @@ def rollback(
 ) -> None:
     """Roll back to the previous release, or to a given one.
 
-    Uses the same rollout as `cluster release`, without a build and without comparing the releases.
+    Uses the same rollout as `cluster release`, without a build and without comparing the releases. The
+    inventory is not rolled back: worker nodes, schedulers and Flower get it as it is now.
 
     \b
     Examples:

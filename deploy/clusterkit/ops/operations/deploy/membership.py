@@ -86,7 +86,7 @@ def offering_to_skip(cluster: Cluster, how: str) -> Iterator[None]:
         if how == "up" and _server_hosts(cluster).intersection(hosts):
             release = cluster.command("cluster release", _OPTION)
             error.next_step += (
-                f". `cluster up` needs every broker and result store host; {release} deploys only the app,"
+                f". `cluster up` needs every broker and result store host; {release} changes no server,"
                 " and docs/howto/brokers.md says how to replace a lost host"
             )
         else:
