@@ -556,6 +556,8 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
     assert json.loads(again.stdout)["release"] == rolled["release"]
     assert "the release stays" in again.stderr
     assert json.loads(again.stdout)["changes"] == 0, again.stderr
+    assert json.loads(cluster.make("cluster-up", "JSON=1", "UNPIN=1").stdout)["release"] == rolled["release"]
+    assert "the release stays" not in cluster.make("cluster-up").stderr, "although the code is the same"
 
 
 @pytest.mark.long

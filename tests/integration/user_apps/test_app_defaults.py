@@ -99,3 +99,17 @@ def test_a_release_may_lower_the_time_limit_but_only_up_raises_it(
     node = cluster.running_slot("worker-prefork").removeprefix("worker-") + "@localhost"
     stats = session.operator_app(cluster.model).control.inspect([node], WAIT_TIMEOUT).stats()
     assert stats[node]["pool"]["timeouts"][1] == 600
+
+
+def test_the_advice_to_run_up_works_after_a_rollback(cluster: LocalCluster, folder: Path) -> None:
+    write_app(folder, 700)
+    cluster.make("cluster-release")
+    cluster.make("cluster-rollback")
+    write_app(folder, 86_400)
+    assert "cluster up --unpin" in " ".join(cluster.make("cluster-release", code=8).stderr.split())
+    assert "add --unpin" in cluster.make("cluster-up").stderr
+
+    cluster.make("cluster-up", "UNPIN=yes")
+    timeout = next(cluster.home.rglob("consumer_timeout.conf"))
+    assert timeout.read_text() == f"consumer_timeout = {(20 * 86_400 + 300) * 1_000}\n"
+    assert "the release stays" not in cluster.make("cluster-up").stderr

@@ -171,6 +171,9 @@ def up(
         bool,
         typer.Option("--full", help="Run every step, even if nothing changed since the last run."),
     ] = False,
+    unpin: Annotated[
+        bool, typer.Option("--unpin", help="Deploy the app's source, although a rollback chose a release.")
+    ] = False,
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
@@ -208,6 +211,7 @@ def up(
     options = up.Options(
         bundle=bundle,
         full=full,
+        unpin=unpin,
         allow_missing=allow_missing,
         force=force,
         skip_unreachable=skip_unreachable,

@@ -88,6 +88,8 @@ class Options:
     """An archive of Debian packages for offline hosts."""
     full: bool = False
     """Run every role, even where neither its data nor the host has changed since the last deployment."""
+    unpin: bool = False
+    """Build the inventory's `app_source`, although a rollback or `--app-source` has pinned a release."""
     allow_missing: bool = False
     force: bool = False
     skip_unreachable: bool = False
@@ -114,7 +116,7 @@ def up(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> Depl
     deployment = Deployment(cluster, console, options)
     deployment.check_existing_servers()
     with deployment.locked():
-        deployment.build(kept=deployment.pinned_release())
+        deployment.build(kept=None if options.unpin else deployment.pinned_release())
         deployment.check_source()
         deployment.install()
         deployment.converge_existing_servers()
@@ -337,7 +339,8 @@ class Deployment:
 
     def roll_out(self, *, pin: bool = False) -> None:
         """Switch the workers, schedulers and Flower to the release. With ``pin``, later runs keep it."""
-        is_new = pin or not (self._kept or self.record.runs(self.ready.built.id))
+        is_unpinned = self._options.unpin and self.record.pinned(self.cluster) is not None
+        is_new = pin or is_unpinned or not (self._kept or self.record.runs(self.ready.built.id))
         _activate(self.rollout, is_new=is_new, pinned=pin)
         self._clone.record()
         _tidy_up(self.cluster)

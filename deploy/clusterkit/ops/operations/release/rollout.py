@@ -278,9 +278,10 @@ def _roll(  # noqa: PLR0913 - options by name
         playbook.preload(cluster, "rollout")
         rollout.install()
         rollout.adopt(cluster)
-        _check_consumer_timeout(cluster, rollout.cluster)
-        cluster = rollout.cluster
-        rollout.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
+        with _explaining_what_up_builds(cluster, record, other_source=pinned):
+            _check_consumer_timeout(cluster, rollout.cluster)
+            cluster = rollout.cluster
+            rollout.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         _check_queues(cluster)
         rollout.check_servers(order)
         with rollout.accounting(), prepare.hooks(cluster, ready, record, how, progress).around():
@@ -297,6 +298,24 @@ def _roll(  # noqa: PLR0913 - options by name
         return RolloutResult(
             ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
+
+
+@contextlib.contextmanager
+def _explaining_what_up_builds(
+    cluster: Cluster, record: releases.Record, *, other_source: bool
+) -> Iterator[None]:
+    """Complete an error's advice to deploy a version with `cluster up`, if that would deploy another one."""
+    try:
+        yield
+    except ReleaseError as error:
+        if f"deploy this version with {cluster.command('cluster up')}" in f"{error} {error.next_step}":
+            if other_source:
+                error.next_step += ". First point the inventory's `app_source` at this version"
+            if record.pinned(cluster):
+                error.next_step += (
+                    f". The release is pinned, so run {cluster.command('cluster up', '--unpin')}"
+                )
+        raise
 
 
 @contextlib.contextmanager

@@ -92,8 +92,9 @@ class ReleaseEntry:
     def why_pinned(self, cluster: Cluster) -> str:
         """Return a message that explains why `cluster up` keeps this release, and how to replace it."""
         return (
-            f"the release stays {self.id}: {self.how} by {self.who}, {self.when}, from {self.source};"
-            f" run {cluster.command('cluster release')} to deploy the inventory's app_source"
+            f"the release stays {self.id} ({self.how} by {self.who} at {self.when}, source `{self.source}`)."
+            f" To deploy the inventory's app_source, run {cluster.command('cluster release')}, or add --unpin"
+            " to `up`"
         )
 
 
