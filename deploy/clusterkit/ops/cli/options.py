@@ -209,7 +209,7 @@ def load_deployed(
         )
         group = "compose" if cluster.service_backend == "compose" else "cluster"
         raise NoClusterError(
-            f"cluster {cluster.name!r} was never deployed from this checkout",
+            f"cluster {cluster.name!r} is not deployed from this checkout",
             next_step=f"if it was deployed from another checkout, {there};"
             f" for a new cluster: clusterkit {group} up --cluster {name}",
         )

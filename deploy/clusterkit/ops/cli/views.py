@@ -306,7 +306,7 @@ def show_releases(cluster: Cluster, releases: Iterable[KnownRelease], console: C
             f"{entry.how}{mark}",
             entry.who,
             str(len(entry.tasks)),
-            ", ".join(known.hosts) or ("installed" if known.installed else "gone"),
+            ", ".join(known.hosts) or ("installed" if known.installed else "not installed"),
             escape(entry.source),
         )
     console.print(table)
