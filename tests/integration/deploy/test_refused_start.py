@@ -64,3 +64,7 @@ def test_the_error_of_a_start_up_receiver_is_reported(
     assert node.start_errors.keys() == {f"failing.connect, a receiver of {signal}" for signal in failed}
     first, *_ = problems.of_start_errors(cluster.model, (node,))
     assert first.what.endswith("raised ConnectionError: no database")
+    assert "add failing.connect to `ignored_start_errors`" in first.fix
+    for ignored, reported in (("failing.connect", 0), ("failing.other", len(failed))):
+        model = cluster.model.model_copy(update={"ignored_start_errors": (ignored,)})
+        assert len(problems.of_start_errors(model, (node,))) == reported

@@ -174,6 +174,7 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     assert result["untried"] == ["hooks", "storing the entries of DatabaseScheduler"]
     assert "LookupError: no licence for ***" in failures["worker-crashing"]
     assert "KeyError: 'DEPOT_DATABASE'" in failures["worker-forgetful"]
+    assert "add depot.open_the_database to `ignored_start_errors`" in failures["worker-forgetful"]
     assert 'app.backend.set("depot-test", "1")' in failures["producer-writer"]
     assert "No module named 'redbeat'" in failures["producer-borrower"]
     assert "`result_backend: app`" in fix
@@ -184,6 +185,14 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     home = Path((tmp_path / "home").read_text())
     assert not home.exists()
     eventually(lambda: not processes_of(home), what="the servers have exited")
+
+
+@pytest.mark.long
+def test_accepts_the_error_of_a_receiver_that_the_inventory_lists(tmp_path: Path) -> None:
+    ignored = ["depot.open_the_database"]
+    with checking(tmp_path, worker_nodes=[{"name": "forgetful"}], ignored_start_errors=ignored) as process:
+        result = json.loads(process.communicate(timeout=MAKE_TIMEOUT)[0])
+    assert "worker-forgetful" in result["started"], result
 
 
 @pytest.mark.long

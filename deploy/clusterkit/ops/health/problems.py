@@ -178,7 +178,7 @@ def of_start_errors(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Fin
     return [
         Finding(
             f"worker node {node.name} started although {receiver}, raised {error}",
-            "release a fix; if the cause is outside the app, "
+            f"release a fix, or {ignore_start_error(receiver)}; if the cause is outside the app, "
             + restart(cluster, f"worker-{node.name.partition('@')[0]}"),
             in_app=True,
             blocks=False,
@@ -186,7 +186,18 @@ def of_start_errors(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Fin
         for node in nodes
         if not node.retiring
         for receiver, error in node.start_errors.items()
+        if not is_start_error_ignored(cluster, receiver)
     ]
+
+
+def is_start_error_ignored(cluster: Cluster, receiver: str) -> bool:
+    """Return whether the inventory lists ``receiver``, which is "NAME, a receiver of SIGNAL"."""
+    return receiver.partition(",")[0] in cluster.ignored_start_errors
+
+
+def ignore_start_error(receiver: str) -> str:
+    """Return the advice that makes `is_start_error_ignored` true."""
+    return f"add {receiver.partition(',')[0]} to `ignored_start_errors` if the error is harmless"
 
 
 def of_incompatible(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Finding]:

@@ -421,6 +421,7 @@ MISTAKES = {
             " firewall, prometheus,"
             " prometheus_disk, alerts, rabbitmq_packages, rabbitmq_series,"
             " rabbitmq_settings, rabbitmq_plugins, valkey_settings, accepted_findings,"
+            " ignored_start_errors,"
             " ignored_advisories, allow_untested,"
             " drills, celery_settings, hosts_from, extends, min_clusterkit_version"
         ),

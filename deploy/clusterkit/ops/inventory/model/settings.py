@@ -381,6 +381,12 @@ class Settings(Model):
     """The ids of the [findings](findings.md) of `clusterkit check` that you accept, such as
     `early-ack`. A task or setting that a finding did not concern before is still shown once."""
 
+    ignored_start_errors: tuple[Annotated[str, Field(pattern=r"^[\w.<>]+$")], ...] = Field(
+        default=(), strict=False
+    )
+    """Receivers of start-up signals, such as `shop.celery.warm_cache`, that may raise without failing
+    `clusterkit check` or making the cluster unhealthy. Celery still logs the error."""
+
     ignored_advisories: tuple[Annotated[str, Field(pattern=r"^CVE-\d{4}-\d+$")], ...] = Field(
         default=(), strict=False
     )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.health import problems
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.deploy import throwaway
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Service
-    from clusterkit.ops.inventory.model import Producer
+    from clusterkit.ops.inventory.model import Cluster, Producer
     from clusterkit.runtime.contract.replies import Stats
 
 SERVERS: Final = "Throwaway servers"
@@ -164,9 +165,11 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
                     return ""
                 problem = f"exited with status {status}"
             elif probe and probe.ready():
-                errors = _start_errors(operator, service, timeout)
+                errors = _start_errors(cluster, operator, service)
                 if errors:
-                    return f"a signal receiver failed\n{_end(redacted(errors[0], _secrets(app)))}"
+                    receiver, traceback = next(iter(errors.items()))
+                    advice = f"fix it, or {problems.ignore_start_error(receiver)}"
+                    return f"a signal receiver failed; {advice}\n{_end(redacted(traceback, _secrets(app)))}"
                 if errors is not None and probe.successful():
                     return ""
                 problem = "does not answer control commands" if errors is None else "failed its probe"
@@ -177,15 +180,19 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
     return f"{problem}\n{_end(redacted(process.output(), _secrets(app)))}".rstrip()
 
 
-def _start_errors(operator: Celery, service: Service, timeout: float) -> list[str] | None:
-    """Return the tracebacks of the node's start-up receivers, or None if the node does not answer."""
-    node = f"{service['name'].removeprefix('worker-')}@{HOST}"
+def _start_errors(cluster: Cluster, operator: Celery, service: Service) -> dict[str, str] | None:
+    """Return start-up receiver -> its traceback, without the ignored ones. None means no answer."""
+    node, timeout = f"{service['name'].removeprefix('worker-')}@{HOST}", cluster.canary.start_timeout
     replies = cast(
         "dict[str, Stats]", operator.control.inspect([node], timeout=timeout, limit=1).stats() or {}
     )
     if node not in replies:
         return None
-    return [traceback for _, traceback in replies[node].get("clusterkit_start_errors", {}).values()]
+    return {
+        receiver: traceback
+        for receiver, (_, traceback) in replies[node].get("clusterkit_start_errors", {}).items()
+        if not problems.is_start_error_ignored(cluster, receiver)
+    }
 
 
 def _secrets(app: App) -> list[str]:
