@@ -165,6 +165,16 @@ def test_rolling_upgrade_loses_no_task(lab: LabCluster, series: str) -> None:
 
 @pytest.mark.usefixtures("repository")
 def test_remaining_advice_works_or_says_that_there_is_no_fix(lab: LabCluster) -> None:
+    # Debian 14's packages have replaced the C library.
+    findings = json.loads(lab.make("cluster-doctor", "JSON=yes", code=7).stdout)["findings"]
+    assert {finding["rule"] for finding in findings if finding["severity"] != "note"} == {"restart-pending"}
+    for host in lab.model.hosts:
+        lab.make("host-stop", f"HOST={host}")
+        with lab.stopped(host):
+            pass
+        lab.lab("lab-up")  # waits for the host
+        lab.make("host-start", f"HOST={host}")
+
     fixes = "\n".join(advice(lab).values())
     assert "broker upgrade" in fixes
     assert "nothing to do" in lab.make("broker-upgrade").stdout
