@@ -210,6 +210,7 @@ def test_a_release_deploys_the_logins_and_names_the_changes(cluster: LocalCluste
         url = f"{before['url']}audit"
         return httpx.get(url, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).status_code
 
+    new_version(source, "logins")  # an earlier test may have left a broken version
     settings, before = {**APP, "app_source": str(source)}, shown()
     admin, viewer = (before["passwords"][user] for user in ("admin", "viewer"))
     cluster.settings(**settings, logins={"admin": "viewer", "ann": "administrator"})
