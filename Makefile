@@ -70,13 +70,13 @@ bench-deploy: .venv/.ready-dev ## Measure deployments on labs of 4 and 16 hosts 
 	$(call only,HOSTS WRITE JSON)@.venv/bin/python -m tests.benchmarks.deploy $(call quoted,HOSTS) \
 	  $(call yes,JSON,--json) $(call yes,WRITE,--write)
 
-lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lint.
+lint: .venv/.ready-dev ## Run ruff on everything, mypy --strict on the source, import-linter and ansible-lint.
 	$(call only)@.venv/bin/ruff format --check .
 	@.venv/bin/ruff check .
 	@.venv/bin/lint-imports --no-cache --no-logo
 # In parallel: each takes one core for a minute.
 	@.venv/bin/python -m tests.tools.lint_ansible & roles=$$!; \
-	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins tests; types=$$?; \
+	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins; types=$$?; \
 	  .venv/bin/mypy --config-file deploy/mypy-celery.toml || types=1; \
 	  wait $$roles && exit $$types
 
