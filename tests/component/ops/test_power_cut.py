@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -25,6 +26,15 @@ from tests.support.servers import cutdisk
 def disk(tmp_path: Path) -> Iterator[cutdisk.Disk]:
     with cutdisk.mounted(tmp_path) as mounted:
         yield mounted
+
+
+def test_the_disk_returns_although_another_mount_namespace_holds_it(disk):
+    vault.write_private(disk.path / "kept", b"flushed")
+    command = ["unshare", "--mount", "sh", "-c", "echo holding; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline() == b"holding\n"
+        disk.cut()
+        assert (disk.path / "kept").read_bytes() == b"flushed"
 
 
 def test_a_secret_file_survives(disk: cutdisk.Disk) -> None:

@@ -39,6 +39,11 @@ class Disk:
         os.close(handle)
         then()
         subprocess.run(["umount", self.path], check=True)
+        # Another mount namespace, such as a starting container's, can keep the file system that was shut
+        # down, and `mount` would return that one. A copy of the image gets a loop device of its own.
+        copy = self.image.with_suffix(".copy")
+        subprocess.run(["cp", "--sparse=always", self.image, copy], check=True)
+        copy.replace(self.image)
         self.mount()
         assert not witness.exists() or not witness.read_text(), "the cut discarded nothing"
 
