@@ -9,7 +9,7 @@ This file must not import clusterkit, because Ansible modules also use it on its
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 _VERSION = re.compile(r"(?:\d+:)?(\d+)\.(\d+)(?:\.(\d+))?")
@@ -46,26 +46,20 @@ class Capabilities:
     """
 
 
+_SINCE_4_3 = Capabilities(
+    khepri=True,
+    forget_shrinks=True,
+    priorities=32,
+    priorities_with_delays=True,
+    policy_keys=frozenset({"consumer-disconnected-timeout", "consumer-timeout"}),
+)
+#: 4.3.0 has delayed retries, but rejects their keys in a policy (rabbitmq-server #16395).
+_DELAYED_RETRY_KEYS = frozenset({"delayed-retry-max", "delayed-retry-min", "delayed-retry-type"})
+
 #: Minimum version and capabilities, newest first. Tested on 3.10.8, 4.0.5, 4.2.5 and 4.3.6.
 TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
-    (
-        (4, 3, 0),
-        Capabilities(
-            khepri=True,
-            forget_shrinks=True,
-            priorities=32,
-            priorities_with_delays=True,
-            policy_keys=frozenset(
-                {
-                    "consumer-disconnected-timeout",
-                    "consumer-timeout",
-                    "delayed-retry-max",
-                    "delayed-retry-min",
-                    "delayed-retry-type",
-                }
-            ),
-        ),
-    ),
+    ((4, 3, 1), replace(_SINCE_4_3, policy_keys=_SINCE_4_3.policy_keys | _DELAYED_RETRY_KEYS)),
+    ((4, 3, 0), _SINCE_4_3),
     ((4, 0, 0), Capabilities(priorities=2, policy_keys=frozenset({"consumer-timeout"}))),
     ((3, 12, 0), Capabilities(policy_keys=frozenset({"consumer-timeout"}), keeps_deleted_members=True)),
     ((0, 0, 0), Capabilities(keeps_deleted_members=True)),

@@ -34,8 +34,8 @@ def test_unsupported_policy_keys_are_removed() -> None:
     old = {"delivery-limit": 20, "consumer-timeout": 1}
     policy = {"name": "cpu", "definition": {**old, "delayed-retry-min": 1}}
     wanted = {"users": [], "policies": [policy]}
-    assert capabilities.fitted(wanted, "4.3.6") == wanted
-    for version in ("3.13.7", "4.0.5", "4.2.5"):
+    assert capabilities.fitted(wanted, "4.3.1") == capabilities.fitted(wanted, "4.3.6") == wanted
+    for version in ("3.13.7", "4.0.5", "4.2.5", "4.3.0"):
         assert capabilities.fitted(wanted, version)["policies"][0]["definition"] == old
     assert capabilities.fitted(wanted, "3.10.8")["policies"][0]["definition"] == {"delivery-limit": 20}
 
