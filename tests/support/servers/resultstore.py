@@ -64,7 +64,7 @@ def wait_until(what: str, condition: Callable[[], Any], timeout: float = WAIT_TI
 
 @dataclass
 class Store:
-    """One server, or three with Sentinels. All of clusterkit's users share one password."""
+    """One server, or ``hosts`` with Sentinels. All of clusterkit's users share one password."""
 
     home: Path
     replicated: bool
@@ -73,10 +73,11 @@ class Store:
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     database: int = 0
     down_after_ms: int = DOWN_AFTER_MS
+    hosts: int = len(ADDRESSES)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        return ADDRESSES if self.replicated else ADDRESSES[:1]
+        return tuple(f"127.0.0.{number + 1}" for number in range(self.hosts if self.replicated else 1))
 
     def start(self) -> None:
         for address in self.addresses:
@@ -85,7 +86,7 @@ class Store:
             self.run(f"sentinel-{address}", address, self.sentinel_port, self.sentinel_settings(address))
         servers = self.processes.values()
         if self.replicated:
-            wait_until("the master has replicas", lambda: self.replicas() == 2, needs=servers)
+            wait_until("the master has replicas", lambda: self.replicas() == self.hosts - 1, needs=servers)
             wait_until("the Sentinels know each other", self.sentinels_complete, needs=servers)
         else:
             wait_until("the server answers", lambda: self.admin(self.addresses[0]).ping(), needs=servers)
@@ -97,7 +98,7 @@ class Store:
                 f"replica-announce-ip {address}",
                 "masteruser replication",
                 f"masterauth {PASSWORD}",
-                "min-replicas-to-write 1",
+                f"min-replicas-to-write {self.hosts // 2}",
                 "min-replicas-max-lag 2",
                 "repl-diskless-sync-delay 0",
             ]
@@ -108,8 +109,8 @@ class Store:
     def sentinel_settings(self, address: str) -> list[str]:
         return [
             f"sentinel announce-ip {address}",
-            f"sentinel monitor results {ADDRESSES[0]} {self.port} 2",
-            *(f"sentinel known-replica results {other} {self.port}" for other in ADDRESSES[1:]),
+            f"sentinel monitor results {ADDRESSES[0]} {self.port} {self.hosts // 2 + 1}",
+            *(f"sentinel known-replica results {other} {self.port}" for other in self.addresses[1:]),
             "sentinel auth-user results sentinel",
             f"sentinel auth-pass results {PASSWORD}",
             "sentinel sentinel-user sentinel",
@@ -153,9 +154,10 @@ class Store:
 
     def sentinels_complete(self) -> bool:
         found = [
-            self.admin(address, self.sentinel_port).sentinel_sentinels("results") for address in ADDRESSES
+            self.admin(address, self.sentinel_port).sentinel_sentinels("results")
+            for address in self.addresses
         ]
-        return all(len(others) == 2 for others in found)
+        return all(len(others) == self.hosts - 1 for others in found)
 
     def master(self) -> str:
         sentinel: Any = self.admin(ADDRESSES[2], self.sentinel_port)
@@ -214,9 +216,9 @@ def cluster_file(role: str = "producer", **more: Any) -> ClusterFile:
 
 
 @contextlib.contextmanager
-def running(home: Path, *, replicated: bool, down_after_ms: int = DOWN_AFTER_MS) -> Iterator[Store]:
-    """Run one server, or three servers with three Sentinels, for the duration of the block."""
-    store = Store(home, replicated, down_after_ms=down_after_ms)
+def running(home: Path, *, replicated: bool, **options: int) -> Iterator[Store]:
+    """Run one server, or several with Sentinels, for the duration of the block. `Store` has the options."""
+    store = Store(home, replicated, **options)
     try:
         store.start()
         yield store

@@ -99,7 +99,7 @@ class ClusterImport:
                 connected = _connected_producers(old, new, broker)
                 (report.warnings if dry_run or force else report.problems).extend(connected)
             if dry_run or report.problems:  # only then are the counts shown
-                copier = Copier(source, None, replicated=False)
+                copier = Copier(source, None, replicas=0)
                 copier.copy()
                 report.results, report.chords = copier.results, copier.chords
         return report
@@ -297,7 +297,7 @@ def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
 def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> list[str]:
     progress.start(_SCHEDULE)
     with _both_stores(old, new, decode=True) as (source, target):
-        entries, kept = schedule.hand_over(source, target, replicated=existing.is_store_replicated(new))
+        entries, kept = schedule.hand_over(source, target, replicas=existing.confirming_replicas(new))
     if kept:
         progress.notify(f"both schedules contain {', '.join(kept)}; keeping the entries of {new.name}")
     progress.done(f"moved to {new.name}", changed=True)
@@ -318,7 +318,7 @@ def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> 
 def _move_results(old: Cluster, new: Cluster, report: Report, progress: Progress) -> None:
     progress.start(RESULTS)
     with _both_stores(old, new) as (source, target):
-        copier = Copier(source, target, replicated=existing.is_store_replicated(new))
+        copier = Copier(source, target, replicas=existing.confirming_replicas(new))
         copier.copy(progress.doing)
         if target.exists(revokes.KEY):
             _broadcast_revokes(new, target)

@@ -209,7 +209,7 @@ class Import:
         return report
 
     def _survey_results(self, report: Report, *, in_groups: bool) -> None:
-        copier = Copier(self._results, None, replicated=False) if self._results else None
+        copier = Copier(self._results, None, replicas=0) if self._results else None
         if copier:
             copier.copy(everything=True)
             report.results, report.chords = copier.results, copier.chords
@@ -245,7 +245,7 @@ class Import:
         """
         report, cluster = Report(), self._cluster
         copier = (
-            Copier(self._results, self._store, replicated=self._file.store_is_replicated)
+            Copier(self._results, self._store, replicas=self._file.confirming_replicas)
             if self._results
             else None
         )

@@ -434,7 +434,7 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
         "max_over_time(clusterkit_store_replicas_missing[2m]) > 0",
         "10m",
         "a result store replica is down or not in sync",
-        "{{ $value }} replicas are down or lagging. With no replica left, the store rejects writes.",
+        "{{ $value }} replicas are down or lagging. Without a majority, the store rejects writes.",
         status,
     )
 

@@ -17,7 +17,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.core.store.replication import wait_for_replica
+from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.pausing import obstacle, save, sync_pauses
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -131,8 +131,7 @@ def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
     """Yield a result store client, then wait until a replica has its writes, so they survive a failover."""
     try:
         yield app.backend.client
-        if existing.is_store_replicated(cluster):
-            wait_for_replica(app.backend.client)
+        wait_for_replicas(app.backend.client, existing.confirming_replicas(cluster))
     except RedisError as error:
         raise ClusterUnreachableError(
             f"cannot confirm that the queue's new state (paused or resumed) was saved in the result store:"

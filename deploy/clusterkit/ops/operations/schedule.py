@@ -10,7 +10,7 @@ from redbeat.decoder import RedBeatJSONDecoder
 
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX, STATICS
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
-from clusterkit.runtime.core.store.replication import wait_for_replica
+from clusterkit.runtime.core.store.replication import wait_for_replicas
 
 if TYPE_CHECKING:
     import redis
@@ -73,12 +73,12 @@ def restore(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool) 
     return [] if replace else existing
 
 
-def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[list[str], list[str]]:
+def hand_over(old: redis.Redis, new: redis.Redis, *, replicas: int) -> tuple[list[str], list[str]]:
     """Move the schedule from the store ``old`` to ``new``. Both need ``decode_responses=True``.
 
     For an entry that the app defines, only the last run time is copied, so that the entry's interval does
-    not restart. Entries added at run time are moved whole. With ``replicated``, wait until a replica of
-    ``new`` has the data. Return the names of the moved entries, and of entries that ``new`` already had.
+    not restart. Entries added at run time are moved whole. Wait until this many ``replicas`` of
+    ``new`` have the data. Return the names of the moved entries, and of entries that ``new`` already had.
     """
     static: Any = old.smembers(STATICS)
     entries = read(old)
@@ -87,8 +87,7 @@ def hand_over(old: redis.Redis, new: redis.Redis, *, replicated: bool) -> tuple[
             _copy_last_run(new, entry)
     added = [entry for entry in entries if entry.name not in static]
     kept = write(new, added)
-    if replicated:
-        wait_for_replica(new)
+    wait_for_replicas(new, replicas)
     for entry in entries:  # otherwise a restarted old scheduler would catch up on the missed runs
         with old.pipeline() as pipeline:
             pipeline.delete(PREFIX + entry.name)

@@ -41,6 +41,11 @@ def user_of(producer: str) -> str:
     return OWN_PRODUCERS.get(producer) or f"{PRODUCER}{producer}"
 
 
+def replicas_for_majority(store_hosts: int) -> int:
+    """Return how many replicas form a majority with their master, so that no failover can lose a write."""
+    return store_hosts // 2
+
+
 @dataclass(frozen=True)
 class ClusterFile:
     """The settings with which one kind of process (``role``), such as a worker, connects to a cluster.
@@ -186,8 +191,15 @@ class ClusterFile:
         return bool(self.store_ca) or urlsplit(self.result_url.partition(";")[0]).scheme == "rediss"
 
     @property
+    def confirming_replicas(self) -> int:
+        """The number of the result store's replicas that must confirm a write."""
+        if self.result_master:  # each store host has one Sentinel
+            return replicas_for_majority(self.result_url.count(";") + 1) or 1
+        return self.store_replicas
+
+    @property
     def store_is_replicated(self) -> bool:
-        """Whether a write waits for a replica of the result store, which a failover may promote."""
+        """Whether a write waits for replicas of the result store, one of which a failover may promote."""
         return bool(self.result_master or self.store_replicas)
 
     @property

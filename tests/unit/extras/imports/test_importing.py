@@ -290,7 +290,7 @@ def test_refuses_a_half_finished_chord_only_if_its_results_cannot_be_copied(  # 
         app.backend.on_chord_part_return(Context(id="b", group=group, group_index=0), "SUCCESS", 1)
     problems = job(inventory, server, 1, allow_missing=True).survey(dry_run=True).problems
     assert [problem.endswith(f"Group ids: {group}") for problem in problems] == [True] * is_refused
-    Copier(ServerUrl.parse(address(server, 1), ""), old, replicated=False).copy()
+    Copier(ServerUrl.parse(address(server, 1), ""), old, replicas=0).copy()
     assert old.zcard(f"celery-taskset-meta-{group}.j") == (not is_refused)
 
 
@@ -313,7 +313,7 @@ def test_names_the_queues_that_are_not_selected(inventory: Inventory, server: St
 
 
 def copier_of(server: Store, new: Any) -> Copier:
-    return Copier(ServerUrl.parse(address(server), "--results"), new, replicated=False)
+    return Copier(ServerUrl.parse(address(server), "--results"), new, replicas=0)
 
 
 def meta(state: str) -> bytes:

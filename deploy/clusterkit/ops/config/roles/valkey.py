@@ -15,6 +15,7 @@ from clusterkit.ops.config import result_acl, sizes
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.state.records import servers
+from clusterkit.runtime.contract.cluster_file import replicas_for_majority
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -93,6 +94,7 @@ def _service_set(
         ports=cluster.ports,
         tls=bool(tls),
         replicated=cluster.sentinel,
+        confirming_replicas=replicas_for_majority(len(cluster.group("results"))),
         replica_buffer=sizes.replica_buffer(cluster, memory),
         master_name=_MASTER_NAME,
         passwords=passwords,

@@ -167,7 +167,7 @@ def pause_skipped(cluster: Cluster, progress: Progress) -> None:
 def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequence[str]) -> None:
     from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
 
-    from clusterkit.runtime.core.store.replication import wait_for_replica  # noqa: PLC0415
+    from clusterkit.runtime.core.store.replication import wait_for_replicas  # noqa: PLC0415
 
     try:
         store = session.operator_app(cluster).backend.client
@@ -176,8 +176,8 @@ def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequen
             store.set(pauses.PREFIX + pause.queue, json.dumps(pause.to_json()))
         for host in resumed:
             store.delete(pauses.PREFIX + pauses.of_host(host))
-        if existing.is_store_replicated(cluster) and (cluster.skipped or resumed):
-            wait_for_replica(store)
+        if cluster.skipped or resumed:
+            wait_for_replicas(store, existing.confirming_replicas(cluster))
     except RedisError as error:
         raise DeployError(
             f"cannot record in the result store which hosts have missed a deployment: {error}",

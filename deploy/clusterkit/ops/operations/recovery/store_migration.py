@@ -18,7 +18,7 @@ from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.store_keys import CHORDS, REJECTIONS, REVOKED, SETTLED
-from clusterkit.runtime.core.store.replication import wait_for_replica
+from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def _fetch(store: redis.Redis, keys: list[bytes]) -> list[_Entry]:
     ]
 
 
-def _merge(store: redis.Redis, entries: list[_Entry], *, replicated: bool) -> set[bytes]:
+def _merge(store: redis.Redis, entries: list[_Entry], *, replicas: int) -> set[bytes]:
     """Add what ``store`` lacks of ``entries``, and return the keys that changed."""
     first_reply = {}
     with store.pipeline(transaction=False) as writing:
@@ -81,8 +81,8 @@ def _merge(store: redis.Redis, entries: list[_Entry], *, replicated: bool) -> se
             first_reply[entry.key] = len(writing)
             _write(writing, *entry)
         replies = writing.execute()
-    if replicated and entries:
-        wait_for_replica(store)
+    if entries:
+        wait_for_replicas(store, replicas)
     return {key for key, position in first_reply.items() if replies[position]}
 
 
@@ -90,17 +90,17 @@ class Copier:
     """Copies the keys about tasks, with their remaining TTLs. Nothing in ``new`` is overwritten.
 
     ``old`` is the URL of a stock Celery backend, which stays unchanged, or a client of another cluster's
-    store. A cluster's key is deleted once ``new`` (with ``replicated``, also its replica) has stored it: a
+    store. A cluster's key is deleted once ``new`` and this many of its ``replicas`` have stored it: a
     stale chord counter would corrupt an import in the other direction.
 
     If ``new`` is None, the keys are only counted. For a stock backend, ``size`` estimates their memory in
     bytes, and ``revoked`` lists the ids of the tasks in the state REVOKED.
     """
 
-    def __init__(self, old: ServerUrl | redis.Redis, new: Any, *, replicated: bool) -> None:
+    def __init__(self, old: ServerUrl | redis.Redis, new: Any, *, replicas: int) -> None:
         self._url = old if isinstance(old, ServerUrl) else None
         self._old: Any = self._url.redis() if self._url else old
-        self._new, self._replicated = new, replicated
+        self._new, self._replicas = new, replicas
         prefix = self._url.options.get("global_keyprefix", "") if self._url else ""
         self._prefix = prefix if prefix[-1:] in ":_-." else f"{prefix}_"  # Celery's rule
         #: A key that was copied is not copied again: the cluster may have deleted it since.
@@ -148,7 +148,7 @@ class Copier:
                 entry for entry in found if not self._url or self._accept(entry, everything=everything)
             ]
             if self._new is not None:
-                changed = _merge(self._new, entries, replicated=self._replicated)
+                changed = _merge(self._new, entries, replicas=self._replicas)
                 grown |= {
                     entry.key[:-2]: entry
                     for entry in entries

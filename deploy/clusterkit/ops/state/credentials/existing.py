@@ -18,6 +18,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE, KEYS, Existing, parse
 from clusterkit.ops.state.credentials import app_environment, keystore
 from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.runtime.contract.cluster_file import replicas_for_majority
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
@@ -49,9 +50,11 @@ def of(cluster: Cluster) -> Existing:
     return urls
 
 
-def is_store_replicated(cluster: Cluster) -> bool:
-    """Return whether a write must wait for a replica of the result store, be it own or existing."""
-    return cluster.sentinel if cluster.own_store else of(cluster).store_replicas > 0
+def confirming_replicas(cluster: Cluster) -> int:
+    """Return how many replicas of the result store must confirm a write, be the store own or existing."""
+    if not cluster.own_store:
+        return of(cluster).store_replicas
+    return replicas_for_majority(len(cluster.group("results"))) if cluster.sentinel else 0
 
 
 def save(cluster: Cluster, found: Existing) -> None:

@@ -22,7 +22,8 @@ from celery.exceptions import Reject
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.core.store.backend import BUILT_IN
-from clusterkit.runtime.core.store.connection import NotConfirmedError, RetryPolicy, store_client
+from clusterkit.runtime.core.store.connection import RetryPolicy, store_client
+from clusterkit.runtime.core.store.replication import require_confirmation
 
 if TYPE_CHECKING:
     import celery
@@ -67,27 +68,24 @@ class ExecutionLog:
         return store_client(self._app.conf.clusterkit_cluster_file, retry_for=None)
 
     def write(self, drill: str, record: dict[str, Any], *, replicated: bool) -> None:
-        """Append `record` to the drill's Redis list, with retries. If `replicated`, wait for a replica.
+        """Append `record` to the drill's Redis list, with retries. If `replicated`, wait for replicas.
 
         A retry can append the record twice. Such duplicates have the same `run` and `what` fields.
         """
-        confirmed = replicated and self._app.conf.clusterkit_cluster_file.store_is_replicated
+        replicas = self._app.conf.clusterkit_cluster_file.confirming_replicas if replicated else 0
         RetryPolicy(None).call_with_retry(
-            lambda: self._append(key(drill), json.dumps(record), confirmed=confirmed), lambda *_: None
+            lambda: self._append(key(drill), json.dumps(record), replicas), lambda *_: None
         )
 
-    def _append(self, name: str, record: str, *, confirmed: bool) -> None:
+    def _append(self, name: str, record: str, replicas: int) -> None:
         with self._client.pipeline(transaction=False) as commands:
             commands.rpush(name, record)
             commands.expire(name, _TTL)
-            if confirmed:
-                commands.wait(1, _CONFIRM_TIMEOUT)
+            if replicas:
+                commands.wait(replicas, _CONFIRM_TIMEOUT)
             replies = commands.execute()
-        if confirmed and not replies[-1]:
-            raise NotConfirmedError(
-                "no replica of the result store confirmed a write by a drill's test task; retrying."
-                " If this continues after the drill, check that the replicas are running"
-            )
+        if replicas:
+            require_confirmation(replies[-1], replicas)
 
 
 def _sleep(seconds: float) -> None:

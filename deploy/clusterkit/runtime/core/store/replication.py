@@ -1,4 +1,4 @@
-"""The part of the result backend that retries writes until a replica has confirmed them."""
+"""The part of the result backend that retries writes until a majority of the store has them."""
 
 from __future__ import annotations
 
@@ -35,21 +35,29 @@ SMALL_VALUE = 65_536
 _ONE_SEGMENT = 1_000
 
 
-def wait_for_replica(store: redis.Redis) -> None:
-    """Wait until a replica has all writes made to ``store`` so far.
+def wait_for_replicas(store: redis.Redis, replicas: int) -> None:
+    """Wait until this many ``replicas``, which may be 0, have all writes made to ``store`` so far.
 
     Raises:
-        NotConfirmedError: no replica confirmed the writes within 4 seconds.
+        NotConfirmedError: too few replicas confirmed the writes within 4 seconds.
     """
+    if not replicas:
+        return
     with store.pipeline(transaction=False) as pipeline:
         # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
         pipeline.set(REPLICATED, "", ex=60)
-        pipeline.wait(1, _REPLICA_TIMEOUT_MS)
-        if not pipeline.execute()[-1]:
-            raise NotConfirmedError(
-                "no replica of the result store confirmed the latest write"
-                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; check whether the replicas are down or lagging"
-            )
+        pipeline.wait(replicas, _REPLICA_TIMEOUT_MS)
+        require_confirmation(pipeline.execute()[-1], replicas)
+
+
+def require_confirmation(confirmed: int, replicas: int) -> None:
+    """Raise `NotConfirmedError` if WAIT's reply, ``confirmed``, is less than ``replicas``."""
+    if confirmed < replicas:
+        count = f"only {confirmed} of the {replicas} required replicas" if confirmed else "no replica"
+        raise NotConfirmedError(
+            f"{count} of the result store confirmed the latest write in time, so a failover could lose"
+            " that write. Check that the replicas are running and can reach the master"
+        )
 
 
 class ReplicatedBackend(BaseBackend):
@@ -85,7 +93,7 @@ class ReplicatedBackend(BaseBackend):
         return policy.call_with_retry(lambda: fun(*args), lambda *_: None)
 
     def replicated(self, write: Callable[[Any], object]) -> Any:
-        """Run the command that ``write(pipeline)`` queues, wait for a replica, and return the reply."""
+        """Run the command that ``write(pipeline)`` queues, wait for replicas, and return the reply."""
         with self.client.pipeline(transaction=False) as pipe:
             write(pipe)
             self.request_confirmation(pipe)
@@ -96,8 +104,8 @@ class ReplicatedBackend(BaseBackend):
     def try_write(self, key: bytes, value: str | bytes) -> bool:
         """Store a small result and notify its Redis subscribers, without retrying. Return True on success.
 
-        Return False if ``value`` is too large, the write fails, or the store has replicas and none confirms
-        the write. The caller should then use `set`, which is slower but retries and accepts large values.
+        Return False if ``value`` is too large, the write fails, or too few replicas confirm the
+        write. The caller should then use `set`, which is slower but retries and accepts large values.
         """
         if len(value) > SMALL_VALUE:
             return False
@@ -108,32 +116,31 @@ class ReplicatedBackend(BaseBackend):
     def try_together(self, write: list[bytes], result: tuple[bytes, Any] | None = None) -> bytes | None:
         """Run the command ``write``, and publish ``result`` (key, value), if any, in one round trip.
 
-        Return the raw reply to ``write``, or None if the attempt fails or no replica confirms it.
+        Return the raw reply to ``write``, or None if the attempt fails or too few replicas confirm it.
         """
         notices = [[b"PUBLISH", result[0], ensure_bytes(result[1])]] if result else []
-        wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
+        replicas = self.cluster.confirming_replicas
+        wait = [[b"WAIT", b"%d" % replicas, b"%d" % _CONFIRM_TIMEOUT]] if replicas else []
         commands = [write, *wait, *notices]
         is_split = (
             wait and notices and sum(len(word) for command in commands for word in command) > _ONE_SEGMENT
         )
         with server_waits.request():
             replies: list[bytes] | None = self.client.try_once(commands[:-1] if is_split else commands)
-            if not replies or (wait and replies[1] == b":0"):
+            if not replies or (wait and int(replies[1][1:]) < replicas):
                 return None
             return None if is_split and not self.client.try_once(notices) else replies[0]
 
     def request_confirmation(self, pipe: Any) -> None:
-        """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
+        """Add a WAIT to ``pipe``, if the store is replicated."""
         if self.cluster.store_is_replicated:
-            pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
+            pipe.execute_command("WAIT", self.cluster.confirming_replicas, _CONFIRM_TIMEOUT)
 
     def check_confirmation(self, replies: list[Any]) -> None:
-        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
-        if self.cluster.store_is_replicated and not replies[1]:
-            if not self.cluster.result_master:
-                # The store's name may have moved to a new primary. Only a new connection finds out.
-                self.client.connection_pool.disconnect(inuse_connections=False)
-            raise NotConfirmedError(
-                "no replica of the result store confirmed the latest write in time, so a failover could lose"
-                " that write. Check that the replicas are running and can reach the master"
-            )
+        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, counts too few replicas."""
+        if not self.cluster.store_is_replicated:
+            return
+        if not replies[1] and not self.cluster.result_master:
+            # The store's name may have moved to a new primary. Only a new connection finds out.
+            self.client.connection_pool.disconnect(inuse_connections=False)
+        require_confirmation(replies[1], self.cluster.confirming_replicas)

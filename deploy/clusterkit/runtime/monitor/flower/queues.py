@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.contract import counters, pauses
-from clusterkit.runtime.core.store.replication import wait_for_replica
+from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor.flower.page import Action, Page, UnconfirmedError
 from clusterkit.runtime.monitor.queues import overview, pausing
@@ -63,8 +63,7 @@ class QueuesPage(Page):
         else:
             changed = bool(site.admin_store.delete(pauses.PREFIX + queue))
         site.forget(site.queues)
-        if site.file.store_is_replicated:
-            wait_for_replica(site.admin_store)
+        wait_for_replicas(site.admin_store, site.file.confirming_replicas)
         nodes = {
             name: report.queues for name, report in counters.read(site.store).items() if not report.final
         }

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from clusterkit.ops.operations.deploy import throwaway
+from clusterkit.ops.state.credentials import existing
 from tests.unit.ops.config.roles.test_server_roles import HOSTS, entries
 from tests.unit.ops.operations.test_playbook_variables import for_release
 
@@ -138,3 +139,12 @@ def test_refuses_a_value_that_disables_a_safeguard(
     assert f"got {refused}: " in problem
     write(allowed)
     inventory.load()
+
+
+@pytest.mark.parametrize(("hosts", "replicas"), [(3, 1), (5, 2)])
+def test_the_store_accepts_writes_only_with_a_majority(inventory, hosts, replicas):
+    if hosts == 5:
+        inventory.hosts(HOSTS.replace("h3: }}", "h3: , h4: , h5: {ansible_host: 192.0.2.5}}}"))
+    entry = entries(inventory)["valkey", "h1"]
+    assert f"min-replicas-to-write {replicas}" in lines_of(entry, "valkey/settings.conf")
+    assert existing.confirming_replicas(inventory.load()) == replicas

@@ -49,8 +49,8 @@ def two_stores(server: Store, *, decode: bool = False) -> tuple[Any, Any]:
     return old, new
 
 
-def move_keys(old: Any, new: Any, *, replicated: bool) -> int:
-    (copier := Copier(old, new, replicated=replicated)).copy()
+def move_keys(old: Any, new: Any, *, replicas: int) -> int:
+    (copier := Copier(old, new, replicas=replicas)).copy()
     return copier.results
 
 
@@ -62,8 +62,8 @@ def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -
     old.expire(f"{CHORD}.j", DAY)
     old.sadd(f"{CHORD}.d", "a", "b")
     old.mset({LOCK: 1, counters.EXPECTED: 1})
-    assert (move_keys(old, None, replicated=False), old.dbsize()) == (450, 454), "counting deletes nothing"
-    assert move_keys(old, new, replicated=False) == 450
+    assert (move_keys(old, None, replicas=0), old.dbsize()) == (450, 454), "counting deletes nothing"
+    assert move_keys(old, new, replicas=0) == 450
     assert set(old.keys()) == {LOCK.encode(), counters.EXPECTED.encode()}
     assert (new.dbsize(), new.get(RESULT)) == (452, b"\xff")
     assert (new.lrange(f"{CHORD}.j", 0, -1), new.smembers(f"{CHORD}.d")) == ([b"b", b"a"], {b"a", b"b"})
@@ -77,7 +77,7 @@ def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
     new.set(RESULT, "new")
     old.zadd(revokes.KEY, {"old": 1, "both": 2})
     new.zadd(revokes.KEY, {"new": 3, "both": 4})
-    move_keys(old, new, replicated=False)
+    move_keys(old, new, replicas=0)
     assert new.get(RESULT) == b"new"
     assert dict(new.zrange(revokes.KEY, 0, -1, withscores=True)) == {b"old": 1, b"new": 3, b"both": 4}
 
@@ -89,9 +89,9 @@ def test_deletes_nothing_before_replication_and_retries_idempotently(
     old, new = two_stores(server)
     old.rpush(f"{CHORD}.j", "part")
     with pytest.raises(NotConfirmedError):
-        move_keys(old, new, replicated=True)
+        move_keys(old, new, replicas=1)
     assert old.llen(f"{CHORD}.j") == 1
-    move_keys(old, new, replicated=False)
+    move_keys(old, new, replicas=0)
     assert (old.dbsize(), new.llen(f"{CHORD}.j")) == (0, 1)
 
 
@@ -117,7 +117,7 @@ def test_static_entry_keeps_its_last_run(
     schedule.write(old, [weekly("old", 1, 9)])
     old.sadd(STATICS, "weekly")
     schedule.write(new, before)
-    assert schedule.hand_over(old, new, replicated=False) == ([], [])
+    assert schedule.hand_over(old, new, replicas=0) == ([], [])
     assert (schedule.read(old), schedule.read(new)) == ([], after)
 
 
@@ -141,10 +141,10 @@ def test_restored_entry_neither_skips_nor_repeats_a_run(
 def test_dynamic_entry_moves_once(server: Store) -> None:
     old, new = two_stores(server, decode=True)
     schedule.write(old, [weekly("old", 1, 9)])
-    assert schedule.hand_over(old, new, replicated=False) == (["weekly"], [])
+    assert schedule.hand_over(old, new, replicas=0) == (["weekly"], [])
     assert (old.dbsize(), schedule.read(new)) == (0, [weekly("old", 1, 9)])
     schedule.write(old, [weekly("changed", 2, 0)])
-    assert schedule.hand_over(old, new, replicated=False) == ([], ["weekly"])
+    assert schedule.hand_over(old, new, replicas=0) == ([], ["weekly"])
 
 
 def test_new_cluster_needs_the_apps_tasks_but_not_builtin_ones(inventory: Inventory) -> None:
