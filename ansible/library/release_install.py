@@ -62,7 +62,7 @@ _PYTHONS = "pythons"
 _DEPENDENCIES, _HELPERS = "dependencies", "helpers"
 # Symlink from a release to its interpreter, unless that is the host's.
 _PYTHON = "python"
-# In an interpreter's directory: the size of each file, by path. 1.0.0rc2 left it without entries.
+# In an interpreter's directory: the size of each file, by path.
 _PYTHON_INDEX = "complete.json"
 # The environment that the module `services` gives services. Nothing is inherited from the operator's shell.
 _VARIABLES = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
@@ -218,11 +218,11 @@ class Release:
             *("env", "-i", *_VARIABLES, f"CLUSTERKIT_CONFIG={self._path}/cluster-file"),
             *(f"CLUSTERKIT_HOME={self._releases.parent}", f"CLUSTERKIT_RELEASE={options['id']}"),
             *(
-                [python, "-I", "-m", "clusterkit.runtime._deploy.environment"]
+                [python, "-I", "-m", "clusterkit.runtime.release.environment"]
                 if options["app_environment"]
                 else []
             ),
-            *(python, "-m", "clusterkit.runtime._deploy.manifest", options["app"]),
+            *(python, "-m", "clusterkit.runtime.release.manifest", options["app"]),
         ]
         # Pass the app's variables on stdin, because any user on the host can read command lines.
         stdin = options["app_environment"].encode()

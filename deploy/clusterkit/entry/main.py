@@ -14,7 +14,7 @@ from clusterkit.extras.cli import compare, drills, importing, lab
 from clusterkit.ops.cli import headings, options
 from clusterkit.ops.cli.main import app, cluster_commands
 from clusterkit.ops.common import resources
-from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
+from clusterkit.runtime.errors import ClusterkitError, report
 from clusterkit.runtime.util.pipes import is_read
 
 __all__ = ["app", "main", "parser"]
@@ -49,29 +49,12 @@ def _only_named(group: typer.Typer, words: list[str]) -> typer.Typer:
     return group
 
 
-#: Removed commands. Each fails with the name of its successor.
-_REPLACED = {
-    **dict.fromkeys(
-        ("app export", "app rotate", "app remove"),
-        "each app on its own cluster or servers (docs/howto/existing-servers.md#several-apps)",
-    ),
-    "task costs": "clusterkit task search, or open Flower's Overview (docs/howto/debug.md)",
-}
-
-
-def _refuse_replaced(arguments: list[str]) -> None:
-    old = " ".join(arguments[:2])
-    if old in _REPLACED:
-        raise BadInputError(f"the command `{old}` has been replaced", next_step=f"run {_REPLACED[old]}")
-
-
 def main() -> NoReturn:
     """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     if sys.argv[1:2] and sys.argv[1] in headings.SHORT:
         sys.argv.insert(1, "cluster")  # readers of the audit log look for the full name
     try:
-        _refuse_replaced(sys.argv[1:])
         # Shell completion passes its words in the environment, and no arguments.
         root = typer.main.get_command(_only_named(app, sys.argv)) if sys.argv[1:] else parser()
         root(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C

@@ -17,8 +17,6 @@ from __future__ import annotations
 
 import importlib
 
-from clusterkit.runtime import former_names
-
 # Importing `typing` would add a fifth to the CPU time of `clusterkit-worker alive`.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -71,7 +69,7 @@ __all__ = [
     "wait",
 ]
 #: The version of the whole kit. Both distributions read it from here.
-__version__ = "1.0.0rc3"
+__version__ = "1.0.0rc4.dev0"
 
 #: The module of each export that is not in `errors`.
 _MODULES = {
@@ -82,8 +80,6 @@ _MODULES = {
     "submit_many": "bulk",
     "wait": "client",
 }
-
-former_names.install()
 
 
 def __getattr__(name: str) -> Any:

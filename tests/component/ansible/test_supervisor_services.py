@@ -306,7 +306,7 @@ def test_processes_get_the_home_variable_but_not_the_callers_environment(
 def test_app_environment_variables_reach_the_process_unchanged(supervised: Call, home: Path) -> None:
     seen = home / "seen"
     record = f"/bin/sh -c 'env -0 >{seen}.part && mv {seen}.part {seen} && exec sleep 1000'"
-    command = f"{sys.executable} -I -m clusterkit.runtime._deploy.environment {record}"
+    command = f"{sys.executable} -I -m clusterkit.runtime.release.environment {record}"
     supervised([service("a", command, secret_environment={VARIABLE: packed(special_characters.values())})])
     wait_for(seen.exists, "it has seen them")
     assert set(seen.read_bytes().decode().split("\0")) >= {

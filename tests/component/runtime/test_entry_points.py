@@ -26,7 +26,7 @@ def python(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]
 
 
 def test_environment_command_runs_the_program() -> None:
-    done = python("-I", "-m", "clusterkit.runtime._deploy.environment", "/bin/echo", "started")
+    done = python("-I", "-m", "clusterkit.runtime.release.environment", "/bin/echo", "started")
     assert done.stdout == "started\n", done.stderr
 
 
@@ -39,12 +39,12 @@ def test_hook_command_runs_a_request() -> None:
         "secrets": [],
     }
     packed = base64.b64encode(json.dumps(request).encode()).decode()
-    done = python("-I", "-m", "clusterkit.runtime._deploy.hook", stdin=packed)
+    done = python("-I", "-m", "clusterkit.runtime.release.hook", stdin=packed)
     assert json.loads(done.stdout) == [{"command": "echo ok", "code": 0, "output": "ok\n"}], done.stderr
 
 
 def test_manifest_command_lists_the_tasks() -> None:
-    done = python("-m", "clusterkit.runtime._deploy.manifest", "tasks.app:app")
+    done = python("-m", "clusterkit.runtime.release.manifest", "tasks.app:app")
     assert "tasks.probes.echo" in json.loads(done.stdout)["tasks"], done.stderr
 
 

@@ -221,7 +221,7 @@ def test_the_failed_view_shows_an_escaped_error_and_retries_the_task(
     result = app.send_task("tasks.probes.fail", [f"<img id=injected> {mark}"])
     result.get(timeout=WAIT_TIMEOUT, propagate=False)
     first = result.date_done
-    page.goto("/failures")  # a bookmark from 1.0.0rc2
+    page.goto("/tasks?state=FAILURE")
     search(page, cluster, f"runtimeerror('<img {mark}", 1)
     assert page.get_by_role("searchbox").input_value() == f"runtimeerror('<img {mark}"
     page.get_by_role("table", name="Tasks").get_by_text(f"RuntimeError('<img id=injected> {mark}").wait_for()

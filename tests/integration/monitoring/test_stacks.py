@@ -148,7 +148,7 @@ def node(
 ) -> Iterator[Node]:
     pool = request.param
     options = "--pool", pool.replace("asyncio", "custom"), "--concurrency=3"
-    custom = {"CELERY_CUSTOM_WORKER_POOL": "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"}
+    custom = {"CELERY_CUSTOM_WORKER_POOL": "clusterkit.runtime.worker.execute.asyncio_pool:TaskPool"}
     variables = {"CLUSTERKIT_APP": "stuckapp:app", **(custom if pool == "asyncio" else {})}
     with session.store(cluster.model) as store:
         with contextlib.closing(

@@ -29,7 +29,7 @@ from tests.support.harness import WAIT_TIMEOUT, eventually
 pytestmark = [pytest.mark.live_services("flower"), pytest.mark.gate]
 LIVE = everypool.LIVE | {"masked_keys": ["iban"]}
 TASKS = 200
-ASYNCIO = {"CELERY_CUSTOM_WORKER_POOL": "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"}
+ASYNCIO = {"CELERY_CUSTOM_WORKER_POOL": "clusterkit.runtime.worker.execute.asyncio_pool:TaskPool"}
 PASSWORD, IBAN = "hunter2s3cret", "DE89s3cret3704"
 
 

@@ -149,7 +149,7 @@ def test_def_and_async_def_give_the_same_runs_states_and_callbacks(
                 ENTRY,
                 *POOLS[pool],
                 CLUSTERKIT_APP="twinapp:app",
-                CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime._worker.execute.asyncio_pool:TaskPool",
+                CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime.worker.execute.asyncio_pool:TaskPool",
             )
             workers.wait_until_ready(name)
             for kind in ["def", "async"] if pool == "prefork" else ["async"]:

@@ -159,7 +159,7 @@ def asyncio_node(
         name = workers.launch(
             ENTRY,
             *("--pool", "custom", "--concurrency", "20"),
-            CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime._worker.execute.asyncio_pool:TaskPool",
+            CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime.worker.execute.asyncio_pool:TaskPool",
             CLUSTERKIT_APP="store",
             PYTHONPATH=str(source),
             DJANGO_SETTINGS_MODULE="store.settings",

@@ -39,7 +39,7 @@ def imported(live: LiveCluster, folder: Path, **variables: str) -> subprocess.Co
     file = replace(live.file("worker"), broker_url="amqp://127.0.0.1:1", result_url="redis://127.0.0.1:1")
     cluster_files.write(replace(file, drills=True), folder / "cluster.json")
     return subprocess.run(
-        [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "readyapp:app"],
+        [sys.executable, "-m", "clusterkit.runtime.release.manifest", "readyapp:app"],
         env={"CLUSTERKIT_CONFIG": str(folder / "cluster.json"), "PYTHONPATH": str(APP_MODULES), **variables},
         capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False,
     )  # fmt: skip

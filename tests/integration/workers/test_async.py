@@ -25,7 +25,7 @@ def start(workers: Workers, pool: str) -> str:
         ENTRY,
         *("--pool", pool, "--concurrency", slots, "--prefetch-multiplier", "1"),
         CLUSTERKIT_APP="asyncapp:app",
-        CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime._worker.execute.asyncio_pool:TaskPool",
+        CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime.worker.execute.asyncio_pool:TaskPool",
     )
 
 

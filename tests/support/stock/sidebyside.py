@@ -279,7 +279,7 @@ class Kit(Side):
         command = [
             str(self.live.release_bin / "python"),
             "-m",
-            "clusterkit.runtime._deploy.manifest",
+            "clusterkit.runtime.release.manifest",
             self.app,
         ]
         environment = self.environment(variant, **self.variables("worker"))

@@ -35,11 +35,11 @@ NAMES = {
             " failure failure-priority unreadable"
         ),
     ),
-    "keys": (constants(store_keys), "clusterkit:", "revoked audit version moved readers:"),
+    "keys": (constants(store_keys), "clusterkit:", "revoked audit version moved"),
     "records": (
         constants(store_keys),
         "clusterkit:executions:",
-        "rejected: deaths: history: key: rate: requeued:",
+        "rejected: deaths: key: rate: requeued:",
     ),
     "commands": (constants(replies), "", "sync_pauses requeue_waiting task_outcomes shorten_stop_timeout"),
     "stats": (
@@ -92,8 +92,8 @@ def test_commands_name_only_modules_that_older_releases_have() -> None:
     pattern = r'(?:"|-m |--app )clusterkit\.runtime\.([\w.]+)'
     named = {name for file in files for name in re.findall(pattern, file.read_text())}
     assert named == {
-        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "app"),
-        "_worker.execute.asyncio_pool",
+        *("release.environment", "release.hook", "release.manifest", "app"),
+        "worker.execute.asyncio_pool",
         *("services.deadletter_notifier", "services.entry", "services.exporter"),
     }
     assert [name for name in named if not find_spec(f"clusterkit.runtime.{name}")] == []

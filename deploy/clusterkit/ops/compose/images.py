@@ -191,8 +191,8 @@ def manifest(cluster: Cluster, image: str, environment: AppEnvironment) -> Manif
         ReleaseError: The app cannot be imported.
     """
     given = environment.to_ansible()[app_environment.COMMON]
-    unpack = ["-I", "-m", "clusterkit.runtime._deploy.environment", _PYTHON] if given else []
-    command = [f"--entrypoint={_PYTHON}", image, *unpack, "-m", "clusterkit.runtime._deploy.manifest"]
+    unpack = ["-I", "-m", "clusterkit.runtime.release.environment", _PYTHON] if given else []
+    command = [f"--entrypoint={_PYTHON}", image, *unpack, "-m", "clusterkit.runtime.release.manifest"]
     command.insert(0, f"--env={SCHEDULER_VARIABLE}={cluster.app_scheduler}")
     try:
         # Passed through Docker's environment, so that the value does not appear on a command line.
@@ -221,7 +221,7 @@ def run_hook(network: str, image: str, order: str) -> str:
         *("run", "--rm", "--interactive", *hardened, f"--network={network if exists else 'bridge'}"),
         "--workdir=/opt/clusterkit/worker",
         f"--entrypoint={_PYTHON}",
-        *(image, "-I", "-m", "clusterkit.runtime._deploy.hook"),
+        *(image, "-I", "-m", "clusterkit.runtime.release.hook"),
         deadline=None,  # Each hook command has its own timeout.
         stdin=order,
     )

@@ -86,7 +86,7 @@ _ROLES: Final = (
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
         f" +eval +evalsha +script|load +script|exists {_VERSION}"
-        f" (~{store_keys.RUNS}* +ltrim) (~{store_keys.HISTORY}* +hset +hkeys +hdel +lpop)",
+        f" (~{store_keys.RUNS}* +ltrim)",
         _FIND_MASTER,
     ),
     ResultAcl(
@@ -104,7 +104,7 @@ _ROLES: Final = (
         " samples the names, sizes and ages of all keys",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
-        f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange +lrange)"
+        f" (~{store_keys.REJECTIONS}* +mget)"
         f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
         f" (~{store_keys.COMMITS} +hget)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
@@ -114,7 +114,6 @@ _ROLES: Final = (
         "retry",
         "Carries out, records and lists the actions of administrators in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
-        f" (~{store_keys.READERS}* +get +set) (~{store_keys.HISTORY}* +eval +exists +hset)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush +lrange)"
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"

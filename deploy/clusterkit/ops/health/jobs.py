@@ -208,11 +208,8 @@ class _Jobs:
 
     def _flower(self, host: str, _: str) -> str:
         self._get(host, "/workers?json=1").raise_for_status()
-        reply = self._get(host, "/recorder")
-        if reply.status_code == httpx.codes.NOT_FOUND:  # 1.0.0rc2 has it in a second Flower
-            return ""
-        recorder = reply.raise_for_status().json()
-        self._periods[host] = recorder.get("remark", "")  # Flower of 1.0.0rc2 sends none
+        recorder = self._get(host, "/recorder").raise_for_status().json()
+        self._periods[host] = recorder["remark"]
         return str(recorder["problem"])
 
     def _exporter(self, host: str, _: str) -> str:

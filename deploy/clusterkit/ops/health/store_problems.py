@@ -82,8 +82,7 @@ def _damage_remedy(facts: Facts, host: str) -> str:
             " to promote a replica, then check the status again"
         )
     return (
-        f"there is no intact replica. If 1.0.0rc2 deployed this store, `{problems.up(cluster)}` repairs the"
-        f" effect of a power cut. Otherwise, salvage the data before the damage as the guide shows, or {move}"
+        f"there is no intact replica. Salvage the data before the damage as the guide shows, or {move}"
         f" to start without results, revokes and the schedule's changes; then run `{problems.up(cluster)}`"
     )
 

@@ -36,21 +36,6 @@ _SECTIONS: dict[str, type[BaseModel]] = {
     "hooks": Hooks,
     "hosts_from": HostSource,
 }
-#: Removed keys, without list indexes, and what replaces each.
-_REMOVED: dict[KeyPath, str] = {
-    ("logs",): (
-        "replace it with `log_format: json`, and let syslog-ng send the journal"
-        " (docs/howto/logs.md#send-logs-to-a-collector)"
-    ),
-    ("outbox",): (
-        "nothing would publish the tasks that wait in the table clusterkit_outbox. Let the running cluster"
-        " empty it before you delete this key (docs/howto/upgrade.md#replace-the-outbox)"
-    ),
-    ("apps",): (
-        "give each further app its own cluster, or a broker_url and result_url. Move them before you delete"
-        " this key (docs/howto/existing-servers.md#several-apps)"
-    ),
-}
 _KINDS: dict[str, str] = {
     "int": "an integer",
     "float": "a number",
@@ -68,8 +53,6 @@ def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
     """Return the key path of ``error`` and a readable message."""
     path: KeyPath = tuple(part for part in error["loc"] if part not in _INTERNAL_PARTS)
     kind = error["type"]
-    if advice := _REMOVED.get(tuple(part for part in path if isinstance(part, str))):
-        return path, f"has been removed: {advice}"
     if kind == "extra_forbidden":
         keys = list(_model_at(path[:-1]).model_fields)
         return path, f"unknown key. {did_you_mean(str(path[-1]), keys, otherwise='Keys')}"

@@ -378,16 +378,6 @@ def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
             yield (key,), "configures clusterkit's own broker, so it does not work with broker_url"
 
 
-def _is_no_further_app(written: RawSettings) -> Iterator[Finding]:
-    message = (
-        "names the servers of another cluster, whose key `apps` has been removed: move this app to other"
-        " servers first (docs/howto/existing-servers.md#several-apps)"
-    )
-    for key in URL_KEYS.values():
-        if written.raw.get(key) == {"file": "servers-secrets.cfg"}:  # as `app export` of 1.0.0rc2 advised
-            yield (key,), message
-
-
 #: Keys that configure one of the cluster's own servers -> the key that replaces that server.
 _SERVER_SETTINGS: Final = {
     "rabbitmq_settings": "broker_url",
@@ -503,7 +493,6 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _ports_differ,
     _settings_suit_the_backend,
     _existing_servers_replace_own,
-    _is_no_further_app,
     _server_settings_have_a_server,
     _external_nodes_are_valid,
     _app_settings_have_a_host,

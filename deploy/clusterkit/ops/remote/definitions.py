@@ -32,7 +32,7 @@ _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
 #: The source, destination and key of the binding with which a stock worker sends a delayed
 #: message down its chain of exchanges. The cluster's own bindings from that source are shortcuts.
 _DELAY_CHAIN: Final = ("celery_delayed_27", "celery_delayed_26", "0.#")
-#: The source and destination of the bindings with which a stock worker, or one of 1.0.0rc2, sends due tasks
+#: The source and destination of the bindings with which a stock worker sends due tasks
 #: straight to the task queues. The cluster's own route begins with a policy that has the source's name.
 _DIRECT_DELIVERY: Final = ("celery_delayed_delivery", "celery")
 _DUE_EXCHANGES: Final = ("celery_delayed_due", "amq.match")

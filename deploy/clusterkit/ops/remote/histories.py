@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, cast
 
 from clusterkit.runtime.contract.task_listing import Description, Gap, ListedTask
 from clusterkit.runtime.monitor import task_ids
@@ -25,8 +24,8 @@ class TaskPage(TypedDict):
     """The variables of one monitor's Task page."""
 
     task: Description
-    last_event: NotRequired[float]
-    """A Unix time. Flower of 1.0.0rc2 does not send it."""
+    last_event: float
+    """A Unix time."""
 
 
 @dataclass(frozen=True)
@@ -35,8 +34,8 @@ class Answer:
 
     host: str
     listing: Listing
-    gaps: list[Gap] | None
-    """The gaps in the searched period. Flower of 1.0.0rc2 names them only in its warnings."""
+    gaps: list[Gap]
+    """The gaps in the searched period."""
 
     @property
     def since(self) -> float:
@@ -46,8 +45,6 @@ class Answer:
     @property
     def missing(self) -> list[tuple[float, float]]:
         """The periods whose events it may lack."""
-        if self.gaps is None:
-            return [(0, math.inf)]
         return [(0, self.since), *((gap.since, gap.until) for gap in self.gaps)]
 
 
@@ -82,7 +79,7 @@ def merge_tasks(pages: Sequence[TaskPage], task_id: str) -> Description:
     ranked = sorted(
         [page for page in pages if page["task"]["id"] == whole] or pages,
         key=lambda page: (
-            page.get("last_event", 0),
+            page["last_event"],
             page["task"]["state"] != "UNKNOWN",
             len(page["task"]["attempts"]),
             sum(map(bool, page["task"].values())),
@@ -128,7 +125,7 @@ def _completed(versions: Sequence[_Task]) -> _Task:
 
 def _shared_gaps(answers: Sequence[Answer], start: float) -> list[Gap]:
     """Return the parts of the gaps after ``start`` whose events no monitor has, oldest first."""
-    gaps = [gap._replace(since=max(gap.since, start)) for answer in answers for gap in answer.gaps or ()]
+    gaps = [gap._replace(since=max(gap.since, start)) for answer in answers for gap in answer.gaps]
     for answer in answers:
         overlaps = (
             Gap(max(gap.since, since), min(gap.until, until), gap.reason)
@@ -143,7 +140,7 @@ def _warnings(answers: Sequence[Answer]) -> list[str]:
     """Return the warnings that are not about `Answer.gaps`. Name the monitor, unless all give a warning."""
     hosts: dict[str, list[str]] = defaultdict(list)
     for answer in answers:
-        of_gaps = {gap.warning for gap in answer.gaps or ()}
+        of_gaps = {gap.warning for gap in answer.gaps}
         for warning in answer.listing["warnings"]:
             if warning not in of_gaps:
                 hosts[warning].append(answer.host)

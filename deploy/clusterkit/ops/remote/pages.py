@@ -40,7 +40,7 @@ def search(cluster: Cluster, filters: dict[str, str], limit: int) -> Listing:
     for host, page in pages:
         if page["refusal"]:
             raise BadInputError(page["refusal"])
-        gaps = [Gap(*gap) for gap in page["gaps"]] if "gaps" in page else None
+        gaps = [Gap(*gap) for gap in page["gaps"]]
         answers.append(histories.Answer(host, page["listing"], gaps))
     listing = histories.merge_listings(answers, filters, limit)
     listing["warnings"] += warnings

@@ -2,7 +2,7 @@
 
 An `Attempt` travels in the field `attempt` of one of Celery's own task events, so other consumers get the
 events that they know. Exactly one event of a delivery has its outcome. Times are Unix seconds on the node's
-clock. Events of 1.0.0rc2 and of stock Celery have no such field, and give an `Attempt` with fewer values.
+clock. Events of stock Celery have no such field, and give an `Attempt` with fewer values.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class Attempt:
                 own[name] = round(value, 6)
         if self.links:
             own["links"] = [list(link) for link in self.links]
-        # A monitor of 1.0.0rc2 reads these, so they are the event's own fields.
+        # Flower's API and other consumers of events see only the event's own fields.
         fields: dict[str, Any] = {FIELD: own, "published": self.sent}
         if self.state is not State.SUCCESS and self.state is not State.RECEIVED:
             is_requeued = self.state in {State.REQUEUED, State.DEFERRED}
@@ -159,7 +159,7 @@ class Attempt:
     def from_event(cls, event: Mapping[str, Any], at: float) -> Self | None:
         """Return what an event of the time ``at`` says about an attempt, or None. Drop invalid values.
 
-        `task-received` and `task-started` give an attempt that has not ended. Nodes of 1.0.0rc2 may report an
+        `task-received` and `task-started` give an attempt that has not ended. Stock Celery may report an
         end twice: `task-rejected` and `task-failed`, in either order.
         """
         state, own = EVENTS.get(text(event.get("type"))), event.get(FIELD, {})

@@ -32,8 +32,6 @@ OWNER: Final = "clusterkit:owner"
 REPLICATED: Final = "clusterkit:moved"
 #: Written by the status, to test whether the store accepts writes.
 WRITE_TEST: Final = "clusterkit:trial"
-#: Only Flower of 1.0.0rc2 uses these keys. Their permissions remain for a rollback.
-READERS: Final = "clusterkit:readers:"
 
 #: Prefix of the records that workers may write: those below, and those of `counters` and `pauses`.
 EXECUTIONS: Final = "clusterkit:executions:"
@@ -41,8 +39,6 @@ EXECUTIONS: Final = "clusterkit:executions:"
 REJECTIONS: Final = f"{EXECUTIONS}rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.
 SETTLED: Final = f"{EXECUTIONS}deaths:"
-#: Prefix of the attempts that releases of 1.0.0rc2 record. A rollback to one needs the ACL rules for it.
-HISTORY: Final = f"{EXECUTIONS}history:"
 #: Prefix of the lists of a schedule entry's latest runs (`core.store.periodic_runs`).
 RUNS: Final = f"{EXECUTIONS}runs:"
 #: Prefix of the leases on task keys (`core.store.leases`).

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -114,11 +113,8 @@ def whole_id(store: Redis, text: str) -> str:
 
 def commit_of(store: Redis, release: str) -> str:
     """Return the Git commit and subject of ``release``, or "" if the deployment has stored none."""
-    from redis.exceptions import NoPermissionError  # noqa: PLC0415 - slow to import
-
-    with contextlib.suppress(NoPermissionError):  # an existing store may have the rules of 1.0.0rc2
-        if release and isinstance(commit := store.hget(COMMITS, release), bytes):
-            return commit.decode(errors="replace")
+    if release and isinstance(commit := store.hget(COMMITS, release), bytes):
+        return commit.decode(errors="replace")
     return ""
 
 

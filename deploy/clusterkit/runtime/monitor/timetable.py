@@ -40,7 +40,6 @@ def entries(store: Any) -> list[dict[str, Any]]:
 def _parse(stored: bytes | None) -> Any:
     report = {"scheduler": "", "at": None, "notes": [], "entries": []} | json.loads(stored or "{}")
     for entry in report["entries"]:
-        entry.setdefault("last_success", "")  # a scheduler of 1.0.0rc2 reports none
         entry["missed"] = _is_missed(entry)
     return report
 

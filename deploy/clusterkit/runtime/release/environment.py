@@ -1,6 +1,6 @@
 """Start a program with the app's environment variables, keeping their values exactly as given.
 
-    CLUSTERKIT_ENVIRONMENT=eyJ... python -I -m clusterkit.runtime._deploy.environment PROGRAM [ARGUMENT]...
+    CLUSTERKIT_ENVIRONMENT=eyJ... python -I -m clusterkit.runtime.release.environment PROGRAM [ARGUMENT]...
 
 systemd, supervisor and Compose alter values: they strip quotes, cut at `#` or expand `$`. So all variables
 are passed as Base64-encoded JSON in `CLUSTERKIT_ENVIRONMENT`, or on standard input if that is unset.
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 VARIABLE: Final = "CLUSTERKIT_ENVIRONMENT"
 #: This module's name in service commands.
-COMMAND: Final = "clusterkit.runtime._deploy.environment"
+COMMAND: Final = "clusterkit.runtime.release.environment"
 #: Starts a value that stands for a file. No environment variable can contain this character.
 _FILE: Final = "\0"
 #: Waits in the background until its standard input is closed, then deletes the folder $0.

@@ -1,6 +1,6 @@
 """Run a deployment hook (shell commands such as a database migration), and print the results as JSON.
 
-    echo REQUEST | python -I -m clusterkit.runtime._deploy.hook
+    echo REQUEST | python -I -m clusterkit.runtime.release.hook
 
 REQUEST holds the commands and their settings (`HookOrder`) as Base64-encoded JSON. The encoding stops Ansible
 from expanding Jinja templates in them. REQUEST is not passed as an argument, because other users of the host

@@ -6,8 +6,6 @@ import re
 import traceback
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.release.checks import removed
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -66,9 +64,6 @@ def summary(error: BaseException) -> str:
 def _advice(error: BaseException) -> Iterator[str]:
     if "'Channel' object has no attribute 'client'" in str(error):
         yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
-    for module, next_step in removed.MODULES.items():
-        if re.search(f"'{module}' from '{removed.PACKAGE}'|'{removed.PACKAGE}.{module}'", str(error)):
-            yield f"{removed.PACKAGE}.{module} has been removed: {next_step}."
     if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
         yield 'A Django system check ran it. To skip those, set `CELERY_SKIP_CHECKS: "1"` in `environment`.'
 

@@ -127,7 +127,7 @@ def _prepare() -> tuple[str, NodeFile | None]:
 
 def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
     """Read the export in the variable's ``value`` or else in ``folder``, and point to its cluster file."""
-    from clusterkit.runtime.contract import node_file  # noqa: PLC0415 - hosts start 10 ms sooner
+    from clusterkit.runtime.contract import migrations, node_file  # noqa: PLC0415 - hosts start 10 ms sooner
 
     names = (node_file.NODE_FILE, node_file.CLUSTER_FILE)
     files = (
@@ -139,17 +139,13 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
             f"the export has contract version {version}, but the installed wheel has {contract.VERSION}",
             EXPORT_AGAIN,
         )
-    if settings.pop("outbox", ""):  # every export of 1.0.0rc2 has the field
-        _fail(
-            "the export has an outbox, which has been removed", "see docs/howto/upgrade.md#replace-the-outbox"
-        )
     for key in filter(cluster.get, ("ca_file", "store_ca_file")):
         if value:
             cluster[key] = _in_memory("ca", files[cluster[key]])
         else:
             (folder / cluster[key]).read_bytes()  # or the node would retry its connection forever
     os.environ[_CONFIG] = _in_memory("cluster", json.dumps(cluster)) if value else str(folder / names[1])
-    node = node_file.NodeFile(**settings)
+    node = node_file.NodeFile(**migrations.of_node_file(settings))
     os.environ[node_file.DIGEST_VARIABLE] = node.digest()
     return cluster["role"], node
 

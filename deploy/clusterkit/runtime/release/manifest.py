@@ -1,6 +1,6 @@
 """Import an app as a worker would, and print its manifest as JSON: task names, queues and settings.
 
-    python -m clusterkit.runtime._deploy.manifest mycompany.worker:app
+    python -m clusterkit.runtime.release.manifest mycompany.worker:app
 
 A deployment runs this module on each new release, so an app that cannot be imported never reaches a worker.
 """
@@ -330,7 +330,7 @@ def own_output() -> TextIO:
 def main() -> None:
     """Print the task names, queues and settings of the app named on the command line, as JSON."""
     if len(sys.argv) != 2:  # noqa: PLR2004 - the program and the app
-        sys.exit("usage: python -m clusterkit.runtime._deploy.manifest MODULE:APP")
+        sys.exit("usage: python -m clusterkit.runtime.release.manifest MODULE:APP")
     with own_output() as output:
         json.dump(load_or_exit(sys.argv[1]), output, indent=1)
 

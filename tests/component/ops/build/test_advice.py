@@ -494,7 +494,7 @@ def migrate(cluster: Cluster) -> None:
     """Run the cluster's hook in the release that `check` has installed, and see the tables."""
     (python,) = cluster.state_dir.glob("check/releases/*/venv/bin/python")
     order = HookOrder(list(cluster.hooks.before_release), 300, "{}", dict(cluster.environment), [])
-    command = [str(python), "-I", "-m", "clusterkit.runtime._deploy.hook"]
+    command = [str(python), "-I", "-m", "clusterkit.runtime.release.hook"]
     output = subprocess.check_output(command, cwd=cluster.state_dir, env={}, input=order.packed(), text=True)
     assert [result["code"] for result in json.loads(output)] == [0], output
     with closing(sqlite3.connect(cluster.environment["SHOP_DATABASE"])) as database:

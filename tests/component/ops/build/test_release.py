@@ -320,7 +320,7 @@ def test_a_release_calls_its_setup_function_before_it_imports_the_app(tmp_path: 
         made = release.build(settings, [OWN])
         wheel = "clusterkit_release-0-py3-none-any.whl"
         subprocess.run(["tar", "-xf", made.archives[OWN], "-C", tmp_path, wheel], check=True)
-        command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "plain:app"]
+        command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "plain:app"]
         variables = {"PYTHONPATH": f"{tmp_path / wheel}:{tmp_path / 'plain'}"}
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 

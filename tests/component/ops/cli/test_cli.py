@@ -33,8 +33,6 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("down",), 2, "Did you mean 'clusterkit cluster down' or "),
         (("undrain", "h1"), 2, "Did you mean 'clusterkit host undrain'?"),
         (("clustr",), 2, "Did you mean 'cluster'?"),
-        (("app", "export", "billing", "out"), 2, "#several-apps"),
-        (("task", "costs", "--sort", "memory"), 2, "Overview"),
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),
         (("drill", "--table", "a", "b"), 2, "repeat --table"),

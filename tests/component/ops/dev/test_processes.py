@@ -22,7 +22,7 @@ from tests.support.harness import eventually
 from tests.unit.ops.conftest import Inventory
 
 OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}
-UNPACK = "/venv/bin/python -I -m clusterkit.runtime._deploy.environment"
+UNPACK = "/venv/bin/python -I -m clusterkit.runtime.release.environment"
 #: An app that prints its process id while it is imported, and ignores SIGTERM if it is `stubborn`.
 SLEEPER = """\
 import os, signal, time

@@ -72,7 +72,7 @@ class Deployments:
         return self.events
 
     def _run(self, order: str) -> str:
-        command = [sys.executable, "-I", "-m", "clusterkit.runtime._deploy.hook"]
+        command = [sys.executable, "-I", "-m", "clusterkit.runtime.release.hook"]
         done = subprocess.run(
             command, input=order, cwd=self.log.parent, stdout=subprocess.PIPE, text=True, check=True
         )

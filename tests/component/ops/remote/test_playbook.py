@@ -392,7 +392,7 @@ def test_an_import_error_shows_its_last_cause_first(
 ) -> None:
     (folder := tmp_path / "site-packages").mkdir()
     (folder / "broken.py").write_text(f"print('loading')\n{code}")
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "broken:app"]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "broken:app"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     failure = playbook.Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
     error = str(playbook._error(inventory.load(), playbook.Outcome(failures=[failure]), None, "send", []))
@@ -413,7 +413,7 @@ def test_a_failed_import_check_has_one_next_step(
     inventory: Inventory, tmp_path: Path, code: str, expected: str
 ) -> None:
     (tmp_path / "broken.py").write_text(code)
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "broken:app"]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "broken:app"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     failure = playbook.Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
     error = playbook._error(inventory.load(), playbook.Outcome(failures=[failure]), None, "send", [])

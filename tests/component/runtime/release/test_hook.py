@@ -18,7 +18,7 @@ from clusterkit.runtime.release.hook import TIMED_OUT, CommandResult, HookOrder
 from tests.support.harness import eventually
 from tests.support.inputs.special_characters import values
 
-MODULE = ["-I", "-m", "clusterkit.runtime._deploy.hook"]
+MODULE = ["-I", "-m", "clusterkit.runtime.release.hook"]
 PROGRAM = [sys.executable, *MODULE]
 KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBg\n}\n"
 

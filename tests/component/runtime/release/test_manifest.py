@@ -176,7 +176,7 @@ def run_manifest(folder: Path, code: str, **keys: Any) -> subprocess.CompletedPr
         **keys,
     )
     (folder / "cluster-file").write_text(json.dumps(asdict(file)))
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "talks:app"]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "talks:app"]
     environment = {"CLUSTERKIT_CONFIG": str(folder / "cluster-file"), "C_FORCE_ROOT": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
@@ -513,7 +513,7 @@ def test_refuses_a_concurrency_limit_in_degraded_mode(app: Celery, monkeypatch: 
 
 
 def test_the_example_app_has_no_finding() -> None:
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", CLUSTER.celery_app]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", CLUSTER.celery_app]
     described = json.loads(subprocess.check_output(command, cwd=ROOT / "tasks"))
     assert Report.of(CLUSTER, described).text() == ""
 

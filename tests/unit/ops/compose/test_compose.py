@@ -172,7 +172,7 @@ def test_the_asyncio_pool_is_celerys_custom_pool(cluster: Cluster, passwords: Se
     nodes = tuple(node.model_copy(update={"pool": "asyncio"}) for node in cluster.worker_nodes)
     found = plan(cluster.model_copy(update={"worker_nodes": nodes}), passwords)["worker-io"].environment
     assert found["CLUSTERKIT_POOL"] == "custom"
-    assert found["CELERY_CUSTOM_WORKER_POOL"] == "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"
+    assert found["CELERY_CUSTOM_WORKER_POOL"] == "clusterkit.runtime.worker.execute.asyncio_pool:TaskPool"
 
 
 def test_services_use_host_names_and_one_name_for_all_brokers(planned: dict[str, Service]) -> None:

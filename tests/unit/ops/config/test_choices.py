@@ -69,6 +69,6 @@ def test_warns_if_the_app_replaces_the_json_decoder(tmp_path: Path, content_type
         "@app.task\n"
         "def work(): pass\n"
     )
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "own:app"]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "own:app"]
     manifest = json.loads(subprocess.check_output(command, cwd=tmp_path))
     assert bool(subjects("own-json-decoder", CLUSTER, manifest)) is (content_type == "application/json")

@@ -388,13 +388,6 @@ def invalid_date_message() -> str:
 
 
 MISTAKES = {
-    "further apps": (
-        {"x": "apps: [{name: billing, results_port: 6380}]"},
-        (
-            "7: apps: has been removed: give each further app its own cluster, or a broker_url and"
-            " result_url. Move them before you delete this key (docs/howto/existing-servers.md#several-apps)"
-        ),
-    ),
     "a misspelt key at the top": (
         {"stop_timeout": "stop_timout: 5"},
         "7: stop_timout: unknown key. Did you mean 'stop_timeout'?",
@@ -521,24 +514,9 @@ MISTAKES = {
         {"celery_app": "celery_app: my-company"},
         "1: celery_app: invalid app name 'my-company'. Use the value you pass to celery -A",
     ),
-    "an outbox": (
-        {"celery_app": "celery_app: tasks.app\noutbox: django"},
-        (
-            "2: outbox: has been removed: nothing would publish the tasks that wait in the table"
-            " clusterkit_outbox. Let the running cluster empty it before you delete this key"
-            " (docs/howto/upgrade.md#replace-the-outbox)"
-        ),
-    ),
     "a collector without its scheme": (
         {"celery_app": "celery_app: tasks.app\ntraces: collector:4318"},
         "2: traces: invalid collector URL 'collector:4318': use the form http://collector:4318",
-    ),
-    "a log collector": (
-        {"celery_app": "celery_app: tasks.app\nlogs: http://collector:4318"},
-        (
-            "2: logs: has been removed: replace it with `log_format: json`, and let syslog-ng send the"
-            " journal (docs/howto/logs.md#send-logs-to-a-collector)"
-        ),
     ),
     "a collector with a password": (
         {"celery_app": "celery_app: tasks.app\ntraces: https://me:secret@collector"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -70,9 +71,9 @@ def test_warns_only_of_periods_that_no_monitor_has(other: Answer, shared: list[t
         assert listing["history_since"] == iso(1)
 
 
-def test_a_monitor_that_does_not_list_its_gaps_fills_no_gap() -> None:
-    older = Answer("h1", answer(warnings=["Its own.", "Of both."]).listing, None)
-    listing = merge_listings([older, answer(gaps=((10, 20),), warnings=["Of both."])], {}, 20)
+def test_a_warning_of_one_monitor_names_that_monitor() -> None:
+    first = replace(answer(gaps=((10, 20),), warnings=["Its own.", "Of both."]), host="h1")
+    listing = merge_listings([first, answer(gaps=((10, 20),), warnings=["Of both."])], {}, 20)
     assert listing["warnings"] == [Gap(10, 20, "a test").warning, "Flower on h1: Its own.", "Of both."]
 
 

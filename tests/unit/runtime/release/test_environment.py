@@ -12,7 +12,7 @@ from clusterkit.runtime.release.environment import VARIABLE, file_value, packed
 from tests.support.harness import eventually
 from tests.support.inputs.special_characters import values
 
-BECOME = [sys.executable, "-I", "-m", "clusterkit.runtime._deploy.environment"]
+BECOME = [sys.executable, "-I", "-m", "clusterkit.runtime.release.environment"]
 
 
 def environment_of(*command: str, given: dict[str, str], typed: str = "") -> dict[str, str]:

@@ -229,7 +229,7 @@ def _print_attempts(task: Description) -> None:
         _line(
             f"attempt {number:<3}",
             attempt["state"],
-            "dead-lettered" if attempt.get("dead") else "",  # Flower of 1.0.0rc2 does not send it
+            "dead-lettered" if attempt["dead"] else "",
             attempt["started"] or attempt["ended"],
             *(f"{verb} {seconds:g} s" for verb, seconds in times.items() if seconds is not None),
             *(attempt["node"], attempt["release"], attempt.get("commit"), attempt["error"]),

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.
 _SLOT: Final = "{slot}"
-_ASYNCIO_POOL: Final = "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"
+_ASYNCIO_POOL: Final = "clusterkit.runtime.worker.execute.asyncio_pool:TaskPool"
 #: A hook gets none of the operator's environment.
 HOOK_VARIABLES: Final = (f"PATH={SYSTEM_PATH}", "LANG=C.UTF-8")
 
@@ -190,7 +190,7 @@ def hook(cluster: Cluster, release: str, request: str) -> dict[str, Any]:
     command += ["env", "-i", *HOOK_VARIABLES, f"CLUSTERKIT_HOME={home}"]
     if cluster.systemd:
         command.append(f"HOME={home}/worker/state")
-    command += [f"{home}/releases/{release}/venv/bin/python", "-I", "-m", "clusterkit.runtime._deploy.hook"]
+    command += [f"{home}/releases/{release}/venv/bin/python", "-I", "-m", "clusterkit.runtime.release.hook"]
     return {
         "user": owner,
         "file_set": {"directories": directories, "files": [{"path": f"{home}/hook", "content": request}]},

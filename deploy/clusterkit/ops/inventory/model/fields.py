@@ -105,7 +105,7 @@ def _python(value: Any) -> str:
 
 def _kit_version(value: Any) -> str:
     if not isinstance(value, str) or (value and not KIT_VERSION.fullmatch(value)):
-        raise ValueError(f'must be a version in quotes, such as "0.5.0", not {describe_value(value)}')
+        raise ValueError(f'must be a version in quotes, such as "1.0.0", not {describe_value(value)}')
     return value
 
 

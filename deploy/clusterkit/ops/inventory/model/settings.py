@@ -412,7 +412,7 @@ class Settings(Model):
     cluster's own keys replace the inherited ones, except that `environment` and `secrets` are merged."""
 
     min_clusterkit_version: KitVersion = ""
-    """The oldest version of clusterkit that may use this inventory, such as `"0.5.0"`."""
+    """The oldest version of clusterkit that may use this inventory, such as `"1.0.0"`."""
 
     @model_validator(mode="before")
     @classmethod

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rich.markup import escape
 
 from clusterkit.ops.build import bundle
-from clusterkit.ops.config import addresses, routes, sizes, topology, urls
+from clusterkit.ops.config import addresses, routes, sizes, urls
 from clusterkit.ops.config.host_requirements import refuse_mixed_stores
 from clusterkit.ops.health import checks, problems, store_size
 from clusterkit.ops.health.crashes import CrashWatch
@@ -20,12 +20,12 @@ from clusterkit.ops.operations.deploy import baseline, existing_servers, members
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.operations.release import rollout
 from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
-from clusterkit.ops.remote import definitions, playbook, session
+from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records import deployed, drain_marks, releases, scale_marks, servers
 from clusterkit.ops.state.sharing import shared
-from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -359,7 +359,6 @@ class Deployment:
         """Save the state that the next deployment compares against, and return the result."""
         ready, step = self.ready, self.rollout
         if any(step.plays.values()):
-            _remove_due_bypasses(self.cluster)
             applied = baseline.digests(ready.variables, ready.keys.secrets)
             baseline.capture(self.cluster, self._known, applied, ready.hosts, step.outcome)
         nodes, warnings = rollout.node_status(self.cluster, ready.environment)
@@ -383,14 +382,6 @@ def _tidy_up(cluster: Cluster) -> None:
     secrets.forget(cluster)
     scale_marks.forget_replaced(cluster)
     session.merge_page_actions(cluster)  # trims the store's list, even if nobody reads the audit log
-
-
-def _remove_due_bypasses(cluster: Cluster) -> None:
-    """Remove the bindings that a node of 1.0.0rc2 has restored if it reconnected before it was replaced."""
-    with contextlib.suppress(ClusterUnreachableError):  # the status reports a binding that is left
-        broker = session.administrator(cluster)
-        for binding in definitions.due_bypasses(broker.declared(), topology.declared(cluster, broker.vhost)):
-            broker.request("DELETE", definitions.binding_path(binding))
 
 
 def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, progress: Progress) -> Plays:

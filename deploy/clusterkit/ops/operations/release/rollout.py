@@ -39,7 +39,7 @@ from clusterkit.ops.state.records import deployed, logins, releases
 from clusterkit.ops.state.sharing import old_cluster, snapshot
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.monitor.queues.dead_message import readable
-from clusterkit.runtime.release.checks import removed, review
+from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.redaction import redacted
 from clusterkit.runtime.util.plurals import counted
 
@@ -177,15 +177,6 @@ def rollback(
         raise BadInputError(
             f"release {entry.id} was built by a clusterkit older than {old_cluster.OLDEST}",
             next_step=f"build that version of the app again with {cluster.command('cluster release')}",
-        )
-    if entry.signatures and entry.signatures.get("runtime") == old_cluster.OLDEST:
-        # That version did not record which of its modules an app imports.
-        modules = " or ".join(f"{removed.PACKAGE}.{name}" for name in removed.MODULES)
-        console.print(
-            f"[yellow]note[/] {old_cluster.OLDEST} built release {entry.id}. If it sends tasks through"
-            f" {modules}, they will never run (docs/howto/upgrade.md#from-100rc2)",
-            highlight=False,
-            soft_wrap=True,
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
     return _roll(built_from, console, options, "rollback", entry.id, pinned=True)

@@ -126,7 +126,7 @@ class OpenedSection:
     section: Section
     content: Mapping[str, Any] = field(repr=False)
     vhost: str
-    """The cluster's own virtual host, or "" if clusterkit 0.5.0 created the cluster."""
+    """The cluster's own virtual host, or "" if its vault names none."""
 
     def save(self, content: Mapping[str, Any]) -> None:
         """Encrypt and save ``content``, unless this command may only read the secrets."""

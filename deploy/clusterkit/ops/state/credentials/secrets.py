@@ -47,7 +47,7 @@ _SERVERS: Final[tuple[_Server, ...]] = get_args(_Server)
 
 @dataclass(frozen=True)
 class Scope:
-    """A cluster's part of the broker and the result store. The defaults are those of clusterkit 0.5.0."""
+    """A cluster's part of the broker and the result store. The defaults apply if its vault names no part."""
 
     vhost: str = "/"
     user_prefix: str = ""
@@ -107,8 +107,7 @@ class Secrets:
     @property
     def flower_reader(self) -> tuple[str, str]:
         """The user and password with which commands read Flower's pages."""
-        user = "admin" if "admin" in self.flower else logins.COMMANDS  # 1.0.0rc2 deployed only the first
-        return user, self.flower_passwords[user]
+        return logins.COMMANDS, self.flower_passwords[logins.COMMANDS]
 
     @property
     def unfinished(self) -> list[str]:

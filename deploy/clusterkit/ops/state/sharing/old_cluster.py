@@ -1,7 +1,4 @@
-"""Refuse a cluster that is older than 1.0.0rc2, or that still has further apps.
-
-These checks run before a command writes its version to the hosts, after which 1.0.0rc2 would refuse them too.
-"""
+"""Refuse a cluster that is too old to upgrade, before a command writes its own version to the hosts."""
 
 from __future__ import annotations
 
@@ -16,16 +13,15 @@ from clusterkit.ops.state.sharing import snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
 
-OLDEST: Final = "1.0.0rc2"
-_OLDEST_COMMIT: Final = "cab4bb20"
+OLDEST: Final = "1.0.0rc3"
+_OLDEST_COMMIT: Final = "2f0ffcdd"
 
 
 class OldClusterError(PreflightError):
-    """The cluster was deployed by a clusterkit older than `OLDEST`. Nothing was changed."""
+    """The cluster runs a release that a clusterkit older than `OLDEST` built. Nothing was changed."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(
@@ -36,66 +32,29 @@ class OldClusterError(PreflightError):
         )
 
 
+def is_old_release(signatures: Mapping[str, Any] | None) -> bool:
+    """Return whether the release that recorded ``signatures`` has a runtime library older than `OLDEST`."""
+    return signatures is not None and Version(signatures.get("runtime", "0")) < Version(OLDEST)
+
+
 def check_files(cluster: Cluster) -> None:
-    """Raise `PreflightError` if the files on this machine are those of an old cluster, or of further apps.
+    """Raise `OldClusterError` if the files on this machine are those of an old cluster.
 
     If the hosts store the deployment state, `check_state` decides instead: this machine's files may be left
     from a cluster that another operator has since replaced.
     """
-    if snapshot.stamp(cluster):
-        return
-    keys = _read(cluster.operator_file)
-    # 1.0.0rc1 added the first key, and 1.0.0rc2 removed the second.
-    if isinstance(keys, dict) and ("defer_calls_by_name" not in keys or "keep_db_connections" in keys):
-        raise OldClusterError(cluster)
-    _refuse_old_release(cluster, _read(cluster.state_dir / "releases.json") or [])
-    if not cluster.on_hosts:
-        _refuse_apps(cluster, [path.name.removeprefix("app-") for path in cluster.home.glob("stores/app-*")])
+    if not snapshot.stamp(cluster):
+        with contextlib.suppress(OSError, ValueError):  # the record's reader reports damage
+            _check(cluster, (cluster.state_dir / "releases.json").read_text(encoding="utf-8"))
 
 
 def check_state(cluster: Cluster, state: snapshot.Snapshot | None) -> None:
-    """Raise `PreflightError` if the hosts' ``state`` is that of an old cluster, or lists further apps."""
-    if not state:
-        return
-    if state.releases():
-        if Version(state.kit) < Version(OLDEST):
-            raise OldClusterError(cluster)
-        _refuse_old_release(cluster, json.loads(state.files["releases.json"][0]))
-    # A state without a deployed inventory has no apps, and `deployed.load` reports an invalid record.
-    with contextlib.suppress(LookupError, TypeError, AttributeError):
-        subjects = json.loads(state.files["deployed.json"][0])["versions"]["inventory"]["content"]
-        _refuse_apps(cluster, [name.removeprefix("apps.") for name in subjects if name.startswith("apps.")])
+    """Raise `OldClusterError` if the hosts' ``state`` is that of an old cluster."""
+    if state and state.releases():
+        _check(cluster, state.files["releases.json"][0])
 
 
-def is_old_release(signatures: Mapping[str, object] | None) -> bool:
-    """Return whether the release that recorded ``signatures`` has a runtime library older than `OLDEST`."""
-    return signatures is not None and "runtime" not in signatures
-
-
-def _refuse_old_release(cluster: Cluster, history: list[dict[str, Any]]) -> None:
-    """Raise `OldClusterError` if hosts still run an old release, as after a rollback with `OLDEST`."""
-    complete = [entry for entry in history if entry.get("complete")]
-    if complete and is_old_release(complete[-1].get("signatures")):
+def _check(cluster: Cluster, releases: str) -> None:
+    complete = [entry for entry in json.loads(releases) if entry.get("complete")]
+    if complete and is_old_release(complete[-1].get("signatures", {})):
         raise OldClusterError(cluster)
-
-
-def _read(path: Path) -> Any:
-    try:
-        return json.loads(path.read_bytes())
-    except (OSError, ValueError):
-        return None
-
-
-def _refuse_apps(cluster: Cluster, names: list[str]) -> None:
-    """Raise `PreflightError` if 1.0.0rc2 has deployed the further apps ``names`` on the cluster's servers.
-
-    A deployment would close the firewall to them, and `cluster destroy` would delete their tasks.
-    """
-    if names:
-        raise PreflightError(
-            f"nothing was changed; cluster {cluster.name!r} still serves these further apps, but the key"
-            " `apps` has been removed:",
-            sorted(names),
-            next_step=f"move and remove them with {OLDEST}, which is commit {_OLDEST_COMMIT};"
-            " see docs/howto/existing-servers.md#several-apps",
-        )

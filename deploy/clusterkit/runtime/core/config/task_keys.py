@@ -24,7 +24,6 @@ from uuid import UUID
 from celery.utils.time import rate
 from kombu.utils import json
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
 
@@ -52,7 +51,6 @@ _FIELD: Final = re.compile(r"(\w+)((?:\.\w+|\[[^\]]+\])*)")
 _JSON_VALUES: Final = (0, 0.0, datetime.min, Decimal(), UUID(int=0))  # noqa: DTZ901
 
 
-@former_names.keep
 class TaskKeyError(ValueError):
     """A task's key template cannot be filled in from a call's arguments."""
 

@@ -12,8 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import IrrecoverableConnectionError
 
-from clusterkit.runtime import former_names
-
 if TYPE_CHECKING:
     import kombu
 
@@ -25,7 +23,6 @@ _MIN_TIMEOUT = 0.01
 _IDLE = 1.0
 
 
-@former_names.keep
 class TurnedAwayError(ConnectionRefusedError):
     """The broker accepted the login but not the connection, as at a limit on connections."""
 

@@ -16,7 +16,6 @@ from celery.exceptions import QueueNotFound
 from celery.utils.collections import lpmerge
 from kombu import Queue
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.app.bindings import DESTINATION, Bindings, UnroutableError
 from clusterkit.runtime.contract.queues import DELAY, EXCHANGE, queues
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 
-@former_names.keep
 class UnknownQueueError(BadInputError, QueueNotFound):
     """The task's route does not lead to exactly one of the cluster's known queues. Nothing was sent."""
 

@@ -24,11 +24,17 @@ from celery.utils.log import get_logger
 from celery.utils.saferepr import saferepr
 from kombu.utils.encoding import bytes_to_str
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
-from clusterkit.runtime.contract import hidden_arguments, masking, publish_ids, size_limits, stored_results
+from clusterkit.runtime.contract import (
+    hidden_arguments,
+    masking,
+    migrations,
+    publish_ids,
+    size_limits,
+    stored_results,
+)
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
@@ -52,6 +58,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 logger = get_logger(__name__)
+migrations.register_class_names()
 
 #: The reason with which Celery stores RETRY for a task whose message the broker has requeued.
 _CANCELLED: Final = "cancelled by Celery"
@@ -184,7 +191,6 @@ def _masked(request: Any, result: Any, traceback: Any, secrets: tuple[str, ...])
     return {"args": args, "kwargs": kwargs, "result": value[:LONGEST_VALUE], "traceback": traceback}
 
 
-@former_names.keep
 class Backend(EncodingBackend):
     """A Celery result backend for Redis that also records which tasks are revoked.
 

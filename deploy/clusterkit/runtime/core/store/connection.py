@@ -21,7 +21,6 @@ from redis.connection import ConnectionPool
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel, SentinelConnectionPool
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.results.redis_client import (
     CONNECTION_ERRORS,
     NO_CLIENT_INFO,
@@ -86,22 +85,18 @@ _IN_PIPELINE: Final = " of pipeline caused error: "
 _OF_REDBEAT: Final = re.compile(r"redbeat:|'(hget|zrank)'")
 
 
-@former_names.keep
 class TransientReplyError(redis.exceptions.ConnectionError):
     """An error reply that may be temporary: the disk or memory is full, or the server is a replica."""
 
 
-@former_names.keep
 class StoreRefusedError(NotAllowedError, redis.exceptions.NoPermissionError):
     """The result store's ACL denies a command to this process's user."""
 
 
-@former_names.keep
 class StoreLoginError(NotAllowedError, redis.exceptions.AuthenticationError):
     """The result store rejected this process's password."""
 
 
-@former_names.keep
 class NotConfirmedError(redis.exceptions.ConnectionError):
     """No replica confirmed a write, so a failover could lose it."""
 

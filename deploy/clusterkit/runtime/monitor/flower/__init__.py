@@ -122,7 +122,6 @@ def routes(site: Site) -> list[URLSpec]:
         web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder}),
         *api.ROUTES,
         web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
-        web.url("/failures", web.RedirectHandler, {"url": "tasks?state=FAILURE", "permanent": False}),
         *(web.url(page.path, page, {"site": site}, name=page.name) for page in _PAGES),
         *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),
     ]

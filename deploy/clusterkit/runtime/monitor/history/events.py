@@ -80,7 +80,7 @@ def parse(
     # An outcome repeats the call if no node may have reported the arrival.
     call = _call(event, longest) if kind == "task-received" or "queue" in event else None
     traceback = text(event.get("traceback"), _LONGEST_TRACEBACK)
-    # Stock Celery and 1.0.0rc2 mask nothing, and a producer may have an older list of keys.
+    # Stock Celery masks nothing, and a producer may have an older list of keys.
     attempt.error = attempt.error and masking.masked(attempt.error)
     if not arguments:
         attempt.log = ""

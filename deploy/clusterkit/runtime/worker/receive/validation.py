@@ -23,7 +23,6 @@ from celery.app.task import Context
 from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.contract import custom_properties, parameters
 from clusterkit.runtime.contract.headers import (
     DEFERRED,
@@ -56,7 +55,6 @@ MAX_DEPTH: Final = 100
 _Rule = Callable[[Any], str]
 
 
-@former_names.keep
 class MalformedTaskError(ValueError):
     """A message is not a valid Celery task message."""
 

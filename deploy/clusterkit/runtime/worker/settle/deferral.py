@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery.utils.log import get_logger
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import parameters, workflow
 from clusterkit.runtime.contract.attempts import LONGEST_NAME
@@ -36,7 +35,6 @@ logger = get_logger(__name__)
 _GROWTH, _LONGEST_DELAY = 0.25, 30
 
 
-@former_names.keep
 class IncompatibleCallError(Exception):
     """The reason of a dead letter that was deferred until its timeout or expiry. Its task has not run."""
 

@@ -19,7 +19,6 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.internals import exception_of, ignores_result, is_process_terminating
 from clusterkit.runtime.compat.worker import green_pools
 from clusterkit.runtime.contract import publish_ids, size_limits
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 
-@former_names.keep
 class TaskExitedError(RuntimeError):
     """The result of a task that raised a ``BaseException`` such as ``SystemExit``.
 
@@ -42,7 +40,6 @@ class TaskExitedError(RuntimeError):
     """
 
 
-@former_names.keep
 class TaskMemoryError(RuntimeError):
     """Reported in place of a task's ``MemoryError``, which would make the worker's main process exit."""
 

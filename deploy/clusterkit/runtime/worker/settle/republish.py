@@ -19,7 +19,6 @@ from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime import former_names
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.counters import counters
@@ -104,7 +103,6 @@ def move(
     start(copy, settle)
 
 
-@former_names.keep
 class DeliveredTooOftenError(RuntimeError):
     """A task was redelivered too often: it kept requeueing itself, or losing its process or connection."""
 

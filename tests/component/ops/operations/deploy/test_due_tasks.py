@@ -9,13 +9,13 @@ from typing import Any
 import amqp
 import pytest
 
+from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health import facts, queue_problems
 from clusterkit.ops.health.models import Hosts
-from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.queues import removal
 from clusterkit.ops.queues.transport import connected
-from clusterkit.ops.remote import management
+from clusterkit.ops.remote import definitions, management
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
 from tests.support.clusters.livecluster import LiveCluster
@@ -107,16 +107,20 @@ def test_a_queue_that_refuses_its_due_tasks_delays_no_other_queue(
     assert ids(live, "cpu", DUE) == NAMES
 
 
-def test_a_deployment_frees_the_tasks_that_a_direct_binding_has_blocked(live: LiveCluster) -> None:
+def test_removing_a_direct_binding_frees_the_tasks_that_it_has_blocked(live: LiveCluster) -> None:
     with connected(live.model) as connection, connection.channel() as channel, full(live, channel):
-        channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, "#.cpu")  # as in 1.0.0rc2
+        channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, "#.cpu")  # as a stock worker does
         send_countdowns(channel, "cpu")
         publish(channel, "other", DELAY_ENTRY, delayed_key(2, "default"))
         eventually(
             lambda: live.broker().queues()["celery_delayed_1"].held > DUE, what="all are stuck", every=1
         )
         wait_for_finding(live, "if queue cpu fills up, the delayed tasks of all queues stop")
-        up._remove_due_bypasses(live.model)
+        broker = live.broker()
+        for binding in definitions.due_bypasses(
+            broker.declared(), topology.declared(live.model, broker.vhost)
+        ):
+            broker.request("DELETE", definitions.binding_path(binding))
         assert ids(live, "default", 1) == ["other"]
     assert ids(live, "cpu", DUE) == NAMES
 

@@ -61,24 +61,16 @@ def length():
         return 0
     return client.llen("celery")
 """
-IMPORTS = """\
-from clusterkit.runtime import outbox
-from clusterkit import runtime as kit
-import clusterkit.runtime.outbox as saved
-def later():
-    from clusterkit.runtime.outbox.database import add_tables
-"""
 
 
 @pytest.fixture(scope="module")
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Any:
     folder = tmp_path_factory.mktemp("site") / "app-source"
     files = {"shop.py": TASKS, "web/views.py": VIEWS, "web/tests/views.py": VIEWS, "web/old.py": "r.llen( ="}
-    files |= {"orders.py": IMPORTS, "own.py": "import clusterkit.runtime\nfrom mail import outbox"}
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "shop:app"]
+    command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "shop:app"]
     done = subprocess.run(command, cwd=folder, env={}, capture_output=True, text=True, check=True)
     assert ("hunter2" in done.stdout, done.stderr) == (False, "")
     return json.loads(done.stdout)
@@ -109,7 +101,6 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
         "relative": ["shop.py:15: open()", "web/views.py:13: sqlite3.connect()"],
         "entry": ["web/views.py:15: scheduler.add()"],
         "requeue": ["shop.py:16: Reject()"],
-        "import outbox": [f"orders.py:{line} imports outbox" for line in (1, 3, 5)],
     }
 
 
@@ -121,32 +112,6 @@ def test_the_clusters_url_cures_only_redis_calls_behind_a_test_of_the_broker(man
     cured = manifest | {"broker": "amqp", "has_cluster_url": True}
     assert not RULES["redis-branch"].apply(cluster, cured)
     assert subjects("redis-broker-access", cluster, cured) == manifest["source"]["calls"]["redis"]
-
-
-def test_refuses_an_app_that_imports_a_removed_module_later(manifest: Any) -> None:
-    rule, cluster = RULES["removed-module"], loader.load("local", ROOT)
-    assert subjects(rule.id, cluster, manifest) == manifest["source"]["calls"]["import outbox"]
-    assert (rule.severity, rule.acceptable) == ("error", False)
-    finding = rule.apply(cluster, manifest)
-    assert finding
-    assert "docs/howto/upgrade.md#replace-the-outbox" in finding.fix
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "from clusterkit.runtime import outbox",
-        "from clusterkit.runtime.outbox.database import add_tables",
-        "import os, celery; os.environ['DJANGO_SETTINGS_MODULE'] = 'settings'; app = celery.Celery()",
-    ],
-)
-def test_a_failed_import_of_a_removed_module_names_the_replacement(tmp_path: Path, code: str) -> None:
-    (tmp_path / "settings.py").write_text("INSTALLED_APPS = ['clusterkit.runtime.outbox']")
-    (tmp_path / "shop.py").write_text(code)
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "shop:app"]
-    done = subprocess.run(command, cwd=tmp_path, env={}, capture_output=True, text=True, check=False)
-    assert done.returncode
-    assert "docs/howto/upgrade.md#replace-the-outbox" in done.stderr
 
 
 def test_reports_own_keys_relative_paths_and_requeues(manifest: Any) -> None:

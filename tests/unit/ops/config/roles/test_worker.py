@@ -152,7 +152,7 @@ def test_wraps_celery_command_only_when_the_app_has_environment_variables() -> N
     assert with_some["secret_environment"] == {"CLUSTERKIT_ENVIRONMENT": "eyJhIjogImIifQ=="}
     program, *arguments = with_some["command"].split()
     assert program == "/opt/clusterkit/releases/r1/venv/bin/python"
-    assert arguments[:3] == ["-I", "-m", "clusterkit.runtime._deploy.environment"]
+    assert arguments[:3] == ["-I", "-m", "clusterkit.runtime.release.environment"]
     assert arguments[3:] == without["command"].split()
 
 

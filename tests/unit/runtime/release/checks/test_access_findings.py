@@ -62,7 +62,7 @@ def test_finds_kombu_queues_that_are_not_for_tasks() -> None:
 
 
 def test_the_import_of_an_app_finds_its_queue_and_its_scheduler() -> None:
-    command = [sys.executable, "-B", "-m", "clusterkit.runtime._deploy.manifest", "accessapp:app"]
+    command = [sys.executable, "-B", "-m", "clusterkit.runtime.release.manifest", "accessapp:app"]
     variables = {"CLUSTERKIT_APP_SCHEDULER": "accessapp:Jobs"}
     found = json.loads("".join(printed_lines(command, variables, APP_MODULES)))
     assert subjects("own-queues", found) == ("queue indexer", "exchange search")

@@ -141,7 +141,7 @@ def test_django_celery_beat_needs_the_apps_scheduler_for_a_custom_schedule(tmp_p
 
     def run(choice: str, more: str = "") -> list[str]:
         (tmp_path / "shop.py").write_text(DJANGO_APP + more)
-        command = [sys.executable, "-B", "-m", "clusterkit.runtime._deploy.manifest", "shop:app"]
+        command = [sys.executable, "-B", "-m", "clusterkit.runtime.release.manifest", "shop:app"]
         variables = {"CLUSTERKIT_APP_SCHEDULER": choice}
         done = subprocess.run(
             command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False

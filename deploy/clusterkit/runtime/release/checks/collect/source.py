@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.core.asyncio import django_threads
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER, working_directory
-from clusterkit.runtime.release.checks import removed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 _WORDS: Final = re.compile(
     rb"llen\(|\._size\(|\.client\b|[Cc]ontrol\b|\.revoke|\.forget\(|\.abort\(|queue ?=|(?i:broker\w*url)"
     rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]"
-    rb"|priority|" + "|".join(removed.MODULES).encode()
+    rb"|priority"
 )
 _SKIPPED: Final = re.compile(r"\..*|tests?|testing|test_.*|.*_tests?|conftest|migrations|node_modules|docs")
 _LIBRARIES: Final = {"celery", "clusterkit"}
@@ -60,8 +59,6 @@ def of(modules: Iterable[str]) -> Source:
     queues: dict[str, str] = {}
     for path, name in _files(modules):
         nodes = _nodes_in(path)
-        for module, line in _removed_imports(nodes):
-            calls.setdefault(f"import {module}", []).append(f"{name}:{line} imports {module}")
         for line in _priority_lines(nodes):
             calls.setdefault("priority", []).append(f"{name}:{line}")
         for node, in_task in _uses_in(nodes):
@@ -115,19 +112,6 @@ def _nodes_in(path: Path) -> list[ast.AST]:
         if _WORDS.search(text):
             return list(ast.walk(ast.parse(text)))
     return []
-
-
-def _removed_imports(nodes: list[ast.AST]) -> list[tuple[str, int]]:
-    """Return the module and the line of each import of a removed module, or of a name from one."""
-    imports = []
-    for node in nodes:
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
-            for module in removed.MODULES:
-                prefix = f"{removed.PACKAGE}.{module}."
-                if any(f"{package}{alias.name}.".startswith(prefix) for alias in node.names):
-                    imports.append((module, node.lineno))
-    return sorted(imports)
 
 
 def _priority_lines(nodes: list[ast.AST]) -> list[int]:

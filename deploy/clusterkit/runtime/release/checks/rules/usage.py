@@ -6,7 +6,7 @@ import textwrap
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.core.config.url_variables import BROKER
-from clusterkit.runtime.release.checks import removed, review
+from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
 if TYPE_CHECKING:
@@ -222,16 +222,3 @@ def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
     the end.
     """
     yield from _calls(manifest, "requeue")
-
-
-@rule(
-    "error",
-    "this code imports a module that has been removed from clusterkit",
-    fix="replace it as the upgrade guide describes (docs/howto/upgrade.md)",
-)
-def removed_module(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
-    """The import would fail when the code runs. See the [upgrade guide](../howto/upgrade.md)."""
-    for module, next_step in removed.MODULES.items():
-        if imports := _calls(manifest, f"import {module}"):
-            yield from imports
-            yield Fix(next_step)

@@ -1,0 +1,51 @@
+"""Reads the names and fields that older results, pickles and exports of external nodes contain."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from types import ModuleType
+from typing import Any, Final
+
+_PACKAGE: Final = "clusterkit.runtime."
+#: Stored module name -> the current module, and the classes that were stored under the old name.
+CLASSES: Final = {
+    "_config.task_keys": ("core.config.task_keys", "TaskKeyError"),
+    "_publish.connecting": ("core.publish.connecting", "TurnedAwayError"),
+    "_publish.routes": ("core.publish.routes", "UnknownQueueError"),
+    "_store.backend": ("core.store.backend", "Backend"),
+    "_store.connection": (
+        "core.store.connection",
+        *("NotConfirmedError", "StoreLoginError", "StoreRefusedError", "TransientReplyError"),
+    ),
+    "_worker.receive.validation": ("worker.receive.validation", "MalformedTaskError"),
+    "_worker.settle.deferral": ("worker.settle.deferral", "IncompatibleCallError"),
+    "_worker.settle.failures": ("worker.settle.failures", "TaskExitedError", "TaskMemoryError"),
+    "_worker.settle.republish": ("worker.settle.republish", "DeliveredTooOftenError"),
+}
+
+
+class _StoredModule(ModuleType):
+    """An old module name, which imports the current module only when one of its classes is read."""
+
+    def __getattr__(self, name: str) -> Any:
+        current, *classes = CLASSES[self.__name__.removeprefix(_PACKAGE)]
+        if name not in classes:
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(_PACKAGE + current), name)
+
+
+def register_class_names() -> None:
+    """Let Celery and pickle find the classes of `CLASSES`. Both look in ``sys.modules`` first."""
+    for name in CLASSES:
+        sys.modules[_PACKAGE + name] = _StoredModule(_PACKAGE + name)
+
+
+def of_node_file(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``fields`` of an export's node.json as `NodeFile` takes them."""
+    current = {name: value for name, value in fields.items() if (name, value) != ("outbox", "")}
+    variables = current["environment"]
+    if pool := variables.get("CELERY_CUSTOM_WORKER_POOL"):
+        pool = pool.replace(f"{_PACKAGE}_worker.", f"{_PACKAGE}worker.")
+        current["environment"] = variables | {"CELERY_CUSTOM_WORKER_POOL": pool}
+    return current
