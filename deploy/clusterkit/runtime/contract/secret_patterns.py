@@ -1,0 +1,179 @@
+"""Finds the secrets that a text itself identifies: by a sensitive name, or by their place in a URL.
+
+`masking` is the only user. `producer export` copies this module.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+#: The start and the end of a secret in a text, and the quotation mark to put around its mask.
+Span = tuple[int, int, str]
+
+#: The sensitive names. The inventory's `masked_keys` adds more.
+KEYS: Final = (
+    *("password", "passwd", "passphrase", "pwd", "secret", "token", "credential", "authorization", "auth"),
+    *(
+        "cookie",
+        "jwt",
+        "api_key",
+        "access_key",
+        "auth_key",
+        "private_key",
+        "secret_key",
+        "card_number",
+        "cvv",
+    ),
+)
+#: What may follow a name, if that is not a plural's `s`. `auth_method` and `max_tokens` are no secrets.
+_ENDINGS: Final = {
+    **dict.fromkeys(("auth", "jwt", "pwd"), r"(?![\w-])"),
+    "token": r"(?:s(?:(?<![\w-]tokens)|{}))?".format(
+        "|".join(
+            f"(?<={word}tokens)|(?<={word}[-_ ]tokens)"
+            for word in ("access", "api", "auth", "device", "push", "refresh", "session")
+        )
+    ),
+}
+#: What follows a name: the rest of its key, a separator, and the value if it is simple. Group 2 is the quote.
+_ASSIGNMENT: Final = (
+    r"""([\w-]{0,40})(?:(\\{0,7}['"]): ?('[^'\\\n]*'|"[^"\\\n]*")?|=(?!=)| = (?=b?['"])|(: ?| (?=[^\s-])))"""
+)
+#: A quoted string, which may be cut off or have escaped quotes, or else a word or one character.
+_TOKEN: Final = re.compile(r"""(\\{0,7}['"]).*?(?:(?<!\\)\1|$)|[\w.-]+|[\s\S]""", re.MULTILINE)
+_HEADER_NAME: Final = re.compile(r"(?:\b(?:Authorization|Cookie)|(?<!-)\b[Xx]-[\w-]+)\Z")
+_HEADER_VALUE: Final = re.compile(r"""(?:="[^"\n]*"|[^'"\\\r\n])+""")
+_SCHEMES: Final = ("Bearer ", "Basic ", "Token ")
+_OPTION: Final = re.compile(r"(?<![\w-])--[\w-]+\Z")
+#: A colon alone is not enough: "invalid token: expired" is prose. This is a long word with a digit.
+_UNLIKE_PROSE: Final = re.compile(r"""(?=[^\s,'"]{0,200}\d)[^\s,'"]{6,}""")
+_LAST_WORD: Final = re.compile(r"""[^\s'"]{4,}(?=$|['"])""", re.MULTILINE)
+#: A password may have a `/` or an `@` that is not escaped. A cut may have removed the `@` that ends it.
+_LOGIN: Final = re.compile(
+    r"""://(?P<user>[^/\s:'"\[?]{0,256}):(?!\d{1,5}(?:[/?#,;:'"\s.]|\Z))(?P<password>[^\s"@]{1,2000}?)"""
+    r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z)|\n\[\.\.\. )"""
+    r"""|://(?:(?<=http://)|(?<=https://))(?P<token>[^/\s:'"@?]{1,2000})@"""
+)
+#: A user name of this length is a token, as in `https://TOKEN:x-oauth-basic@host`.
+_TOKEN_AS_USER: Final = 20
+#: A text that is quick to search for -> the pattern whose group is a secret.
+_OTHERS: Final = {
+    "key=": re.compile(r"""[?&]key=([^\s&'"\\)]+)"""),
+    "sig": re.compile(r"""[?&](?:x-\w+-)?sig(?:nature)?=([^\s&'"\\)]+)"""),
+    # pydantic cuts out the middle of a long input, and with it the names that identify a secret.
+    "input_value=": re.compile(r"input_value=([^\n]{0,80}?\.\.\.[^\n]{0,80}?), input_type="),
+    # The name of a value that `size_limits.shortened` has cut is in the part that was left out.
+    " left out ...]\n": re.compile(r""" left out \.\.\.\]\n([^\s'"@&]{1,200})['"@&]"""),
+}
+
+
+class Names:
+    """The sensitive ``names``. Case and separators do not matter, and a name may be part of a key."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self.names = frozenset(names)
+        words = {name: re.split("[-_ ]", name.lower()) for name in sorted(self.names)}
+        patterns = {name: "[-_ ]?".join(map(re.escape, parts)) for name, parts in words.items()}
+        self._stems = tuple({parts[0] for parts in words.values()})
+        self._assignments = [(words[name][0], pattern + _ASSIGNMENT) for name, pattern in patterns.items()]
+        endings = (pattern + _ENDINGS.get(name, "s?") for name, pattern in patterns.items())
+        self._key_pattern = f"(?i:{'|'.join(endings)})(?![a-z])"
+        self._is_sensitive = functools.lru_cache(maxsize=4_096)(lambda key: bool(self._key.search(key)))
+
+    @functools.cached_property
+    def _key(self) -> re.Pattern[str]:
+        return re.compile(self._key_pattern)
+
+    def is_sensitive(self, key: object) -> bool:
+        """Return whether ``key`` is a string that has one of the names."""
+        return isinstance(key, str) and self._is_sensitive(key[-100:])
+
+    def among(self, keys: set[object]) -> set[object]:
+        """Return the sensitive ``keys``."""
+        if len(keys) <= len(self._stems):
+            return set(filter(self.is_sensitive, keys))
+        texts = [key for key in keys if isinstance(key, str)]
+        stems = filter(" ".join(texts).lower().__contains__, self._stems)
+        return {key for stem in stems for key in texts if stem in key.lower() and self.is_sensitive(key)}
+
+    def spans(self, text: str) -> list[Span]:
+        """Return where ``text`` has secrets, as in `'token': 1`, `token=1`, `Cookie: 1` and `://me:1@`."""
+        if "=" not in text and ":" not in text and "--" not in text and "...]" not in text:
+            return []
+        # A search that ignores case is ten times as slow. `lower` can change the length of other characters.
+        lower = (text if text.isascii() else text.encode("ascii", "replace").decode()).lower()
+        spans = list(_logins(text)) if "://" in text else []
+        for sign, pattern in _OTHERS.items():
+            if sign in lower:
+                spans += [(*match.span(1), "") for match in pattern.finditer(lower)]
+        for stem, assignment in self._assignments:
+            if stem in lower:
+                spans += self._assigned(text, _compiled(assignment).finditer(lower))
+        return spans
+
+    def _assigned(self, text: str, matches: Iterable[re.Match[str]]) -> Iterator[Span]:
+        end = 0
+        for match in matches:
+            rest, quote, simple, weak = match.groups()
+            if match.start() < end or (rest and not self._key.match(text, match.start())):
+                continue
+            if simple:
+                start, end = match.span(3)
+            else:
+                start = match.end()
+                end = _end_after_word(text, match) if weak else _end_of_value(text, start)
+            if end > start:
+                yield start, end, quote or ""
+
+
+_compiled: Final = functools.cache(re.compile)
+
+
+def _end_after_word(text: str, match: re.Match[str]) -> int:
+    """Return the end of the value after `NAME: ` or `NAME `, or its start if it seems to be prose."""
+    start, name = match.end(), text[max(match.start() - 50, 0) : match.end(1)]
+    if match[4] == " ":
+        return _end_of_value(text, start) if not match[1] and _OPTION.search(name) else start
+    value = None
+    if _HEADER_NAME.search(name) or text.startswith(_SCHEMES, start):
+        value = _HEADER_VALUE.match(text, start)
+    elif not match[1]:
+        if text.startswith(("'", '"'), start) and text[start + 1 : start + 2].isalnum():
+            return _end_of_value(text, start)
+        is_password = match[0].startswith(("pass", "pwd"))
+        value = _UNLIKE_PROSE.match(text, start) or (_LAST_WORD.match(text, start) if is_password else None)
+    return value.end() if value else start
+
+
+def _end_of_value(text: str, start: int) -> int:
+    if text.startswith(_SCHEMES, start) and (header := _HEADER_VALUE.match(text, start)):
+        return header.end()
+    depth, opening = 0, start + text.startswith("b", start)
+    for token in _TOKEN.finditer(text, start):
+        word = token[0]
+        if word == "\n" or (not depth and (word in ",;&)]}> " or (token[1] and token.start() > opening))):
+            return token.start()
+        if word in "([{":
+            depth += 1
+        elif word in ")]}":
+            depth -= 1
+    return len(text)
+
+
+def _logins(text: str) -> Iterator[Span]:
+    for match in _LOGIN.finditer(text):
+        if match["token"]:
+            yield *match.span("token"), ""
+        else:
+            first = "user" if len(match["user"]) >= _TOKEN_AS_USER else "password"
+            yield match.start(first), max(match.end("password"), match.end("more")), ""
+
+
+def passwords_in(text: str) -> list[str]:
+    """Return the passwords of the URLs in ``text``, as they are written."""
+    return [match["password"] + (match["more"] or "") for match in _LOGIN.finditer(text) if match["password"]]
