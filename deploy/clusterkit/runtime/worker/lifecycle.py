@@ -19,9 +19,9 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from billiard.exceptions import Terminated, WorkerLostError
-from celery import bootsteps, signals
-from celery.concurrency import prefork, solo
-from celery.exceptions import NotRegistered, TimeLimitExceeded
+from celery import bootsteps, platforms, signals
+from celery.concurrency import solo
+from celery.exceptions import NotRegistered, Reject, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.worker import state
 
@@ -322,6 +322,8 @@ class Request(ending.EndingRequest):
     is_revoked: bool = False
     #: Whether the admission step has yet to decide on this task, which therefore cannot join a batch.
     awaits_admission: bool = False
+    #: The signal of `terminate`. The task counts as running until the pool reports its end.
+    terminated_by: int | None = None
     _revoke_ends_workflow: bool = True
     #: Where the task was at its hard time limit. Set before `on_timeout`, unless a pool process has it.
     stack_at_limit: Sequence[stacks.Line] = ()
@@ -338,6 +340,11 @@ class Request(ending.EndingRequest):
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
         """Handle an exception of the task. If its pool process has died instead, record how."""
         error = exception_of(exc_info)
+        if self.awaits_termination:
+            # After any error but `Reject`, the tracer has decided what becomes of the workflow.
+            return self._end_terminated(
+                ends_workflow=isinstance(error, Reject) or not options.get("return_ok")
+            )
         is_lost = isinstance(error, WorkerLostError | Terminated | SystemExit) and self.worker_pid
         if is_lost and not (options.get("return_ok") or was_revoked(self) or was_cancelled(self)):
             self._explain(pool_probes.explain_exit(self.worker_pid, error))
@@ -352,6 +359,9 @@ class Request(ending.EndingRequest):
 
         Also requeue it during a cold shutdown, when Celery would acknowledge it without storing a failure.
         """
+        if not soft and (self.awaits_termination or was_revoked(self)):
+            self._end_terminated(ends_workflow=True)
+            return
         may_requeue = not (soft or self.acknowledged)
         reason = self._reason_to_requeue(timeout) if may_requeue else ""
         if not soft:
@@ -399,10 +409,38 @@ class Request(ending.EndingRequest):
         return bool(super().revoked())
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
-        """Terminate the task. On prefork, SIGUSR1 only raises an exception, so the task reports its end."""
-        if signal == os_signals.SIGUSR1 and self.time_start and isinstance(pool, prefork.TaskPool):
-            self._revoke_ends_workflow = False
-        super().terminate(pool, signal)
+        """Tell the pool to stop the task, now or when it starts.
+
+        Celery would report the task as revoked at once, although it may catch the signal or never see it.
+        Here that waits until the task has ended. A task that still returns a result has succeeded.
+        """
+        if not self.time_start:
+            super().terminate(pool, signal)
+            return
+        self.terminated_by = platforms.signals.signum(signal or "TERM")  # first: the task may end at once
+        try:
+            pool.terminate_job(self.worker_pid, self.terminated_by)
+        except NotImplementedError:
+            self.terminated_by = None
+            raise
+
+    def cancel(self, pool: Any, signal: Any = None, **options: Any) -> None:
+        """Stop the task, because its message returns to the queue.
+
+        A terminated task loses the rest of its grace: the next node reports it as revoked at once.
+        """
+        super().cancel(pool, os_signals.SIGKILL if self.terminated_by else signal, **options)
+
+    @property
+    def awaits_termination(self) -> bool:
+        """Whether this node has terminated the task, and has yet to report it as revoked."""
+        return bool(self.terminated_by and not (was_revoked(self) or was_cancelled(self)))
+
+    def _end_terminated(self, *, ends_workflow: bool) -> None:
+        if self.awaits_termination:
+            state.task_ready(self)
+            self._revoke_ends_workflow = ends_workflow
+            self.announce_revoked(self.terminated_by)
 
     def on_revoked(self, reason: str, announce: Callable[[], None]) -> None:
         """End the task's workflow, once, while a crash would still return the message."""

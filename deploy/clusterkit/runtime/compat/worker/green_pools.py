@@ -88,14 +88,22 @@ def mark_terminated_greenlets(pool: BasePool) -> None:
     Celery 5.7 reports a killed greenlet's task as successful, and the worker must ignore that report.
     Otherwise a task that was killed after a lost connection would count as done, and be skipped when the
     broker redelivers it.
+
+    The patched method does not wait. Celery's would block all control commands on eventlet, for as long as
+    the task catches the interruption.
     """
     terminate = pool.terminate_job
 
     def terminate_job(pid: int, signal: int | None = None) -> None:
         greenlet = pool._pool_map.get(pid)
-        if greenlet is not None:
-            greenlet.terminated_by_worker = True
-        if not is_terminated():  # a task that was revoked before it started terminates its own greenlet
+        if greenlet is None:
+            return
+        greenlet.terminated_by_worker = True
+        if is_terminated():  # a task that was revoked before it started terminates its own greenlet
+            return
+        if hasattr(greenlet, "wait"):  # eventlet
+            greenlet.kill()
+        else:
             terminate(pid, signal)
 
     pool.terminate_job = terminate_job

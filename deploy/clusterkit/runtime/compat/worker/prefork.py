@@ -8,9 +8,12 @@ process checks the limits and replaces the pool processes.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import os
+import signal
+import threading
 import weakref
 from collections import Counter
 from dataclasses import dataclass
@@ -37,6 +40,8 @@ _Pool: Any = versions.base_class(AsynPool, backport_worker.Pool)
 _KIB: Final = 1024
 #: Seconds between checks whether an exiting process has exited.
 _POLL_INTERVAL: Final = 0.1
+#: Seconds that a terminated process has to exit, as with `docker stop`. An async task may use 5 of them.
+KILL_AFTER = 10.0
 
 
 @dataclass
@@ -81,6 +86,8 @@ class Pool(_Pool):
         self._done: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         #: Process id -> the tracker of its task's subprocesses.
         self.trackers: dict[int, subprocesses.Tracker] = {}
+        #: Process id -> the timer that kills this terminated process.
+        self._kills: dict[int, threading.Timer] = {}
         limits.tasks, limits.memory = maxtasksperchild or math.inf, max_memory_per_child
         super().__init__(*args, **options)
 
@@ -100,12 +107,30 @@ class Pool(_Pool):
             hub.on_tick.remove(check)
             hub.on_tick.add(lambda: (self.outbound_buffer or hub.writers) and check())
 
+    def terminate_job(self, pid: int, sig: int | None = None) -> None:
+        """Signal the process ``pid``, give it no further job, and kill it if it has not exited in time.
+
+        Its task may be blocked in C, or catch or ignore the signal. SIGUSR1 asks for no exit: it only raises
+        ``SoftTimeLimitExceeded`` in the task.
+        """
+        super().terminate_job(pid, sig)
+        process, _ = self._process_by_pid(pid)
+        if process is None or sig == signal.SIGUSR1 or pid in self._kills:
+            return
+        self._all_inqueues.discard(process.inqW_fd)
+        # A thread, because the event loop fires no timers while the broker is unreachable.
+        timer = self._kills[pid] = threading.Timer(KILL_AFTER, _kill, (process,))
+        timer.daemon = True
+        timer.start()
+
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
         """Handle a finished job. Replace the job's process if it has reached its task or memory limit."""
         conclude = getattr(self._cache.get(job), "conclude", None)
         tasks = conclude() if conclude else 1  # first: it may write a job to an idle process
         super().on_job_ready(job, i, obj, inqW_fd)
         process = self._fileno_to_inq.get(inqW_fd)
+        if process is not None and process.pid in self._kills:  # its task has survived the signal, and ended
+            _retire(self, process)
         if process is None or inqW_fd not in self._all_inqueues or self._state != RUN:
             return
         done = self._done[process] = self._done.get(process, 0) + tasks
@@ -148,10 +173,23 @@ class Pool(_Pool):
             exited = set(before) - set(self._pool)
             for process in exited:
                 pool_probes.probes.pop(process.pid, None)
+                if timer := self._kills.pop(process.pid, None):
+                    timer.cancel()
                 if tracker := self.trackers.pop(process.pid, None):
                     tracker.kill()
             if self._state == RUN:
                 self.replaced["died"] += sum(not process._controlled_termination for process in exited)
+
+
+def _kill(process: Any) -> None:
+    if process._popen.returncode is None:  # not yet reaped, so the id is still its own
+        logger.warning(
+            "pool process %d is killed: it has not exited %g s after it was terminated",
+            process.pid,
+            KILL_AFTER,
+        )
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGKILL)
 
 
 def inner(pool: BasePool) -> Any:

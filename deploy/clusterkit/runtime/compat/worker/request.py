@@ -92,9 +92,13 @@ class BaseRequest(_Request):
         del reason
         announce()
 
-    def announce_revoked(self) -> None:
-        """Store the REVOKED state, send the event and the signal, and acknowledge the message."""
-        self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
+    def announce_revoked(self, signum: int | None = None) -> None:
+        """Store the REVOKED state, send the event and the signal, and acknowledge the message.
+
+        ``signum`` is the signal that has terminated the task, if it had started.
+        """
+        reason = "terminated" if signum else "revoked"
+        self._announce_revoked(reason, terminated=bool(signum), signum=signum, expired=False)
 
 
 def replace_execution(request: BaseRequest, execute: Any) -> None:

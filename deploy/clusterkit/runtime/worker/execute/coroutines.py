@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: Seconds that a coroutine gets to clean up after its hard time limit, or after it was terminated.
+#: Seconds that a coroutine gets to clean up after it was cancelled. One that was revoked is then cancelled
+#: again, and keeps its slot until it ends.
 GRACE: Final = 5.0
 #: Seconds of a blocked loop after which a hard time limit terminates the process.
 HUNG_AFTER: Final = 40.0
@@ -208,6 +209,8 @@ class Job:
         self.hard_at, self.soft_at = now + (hard or math.inf), now + (soft or math.inf)
         #: Why the task must stop, if it must.
         self.stop = ""
+        #: Whether the end of the run reports the task as revoked, and so must wait for the coroutine.
+        self.is_revoked = False
         #: Where the coroutine was at its hard time limit.
         self.stack: list[Line] = []
         self.wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -331,14 +334,19 @@ class _Run:
 
     def _wait_for_cleanup(self, waiter: event_loop.Waiter, *, is_hard_limit: bool) -> None:
         loop, deadline = event_loop.get(), time.monotonic() + GRACE
+        is_overdue = False
         while not waiter.wait(min(GRACE, 1.0)):
             if is_hard_limit and loop.blocked_for > HUNG_AFTER:
                 # Otherwise every later task would time out too, until it is dead-lettered.
                 logger.critical("Task %s cannot be cancelled: the event loop hangs; exiting", self._name)
                 os._exit(os.EX_SOFTWARE)
             if time.monotonic() > deadline and not (is_hard_limit and loop.blocked_for):
-                logger.warning("Task %s is still running %g s after it was cancelled", self._name, GRACE)
-                return
+                if not is_overdue:
+                    logger.warning("Task %s is still running %g s after it was cancelled", self._name, GRACE)
+                if not self._job.is_revoked:
+                    return
+                waiter.cancel(_TERMINATED)
+                is_overdue, deadline = True, time.monotonic() + GRACE
 
 
 class Request(celery.worker.request.Request):
@@ -359,13 +367,17 @@ class Request(celery.worker.request.Request):
         super().on_accepted(pid, time_accepted)
 
     def terminate(self, pool: Any, *args: Any, **options: Any) -> None:
-        """Cancel the coroutine, now or when it starts, and report the task as revoked."""
+        """Cancel the coroutine, now or when it starts, and report the task as revoked when it has ended."""
         del pool
+        if self._job:
+            self._job.is_revoked = True
         super().terminate(self, *args, **options)
 
     def cancel(self, pool: Any, *args: Any, **options: Any) -> None:
         """Cancel the task's coroutine. This is called when the broker will redeliver the task's message."""
         del pool
+        if self._job:
+            self._job.is_revoked = False
         super().cancel(self, *args, **options)
 
     def terminate_job(self, _pid: int, _signal: int | None = None) -> None:
@@ -374,8 +386,9 @@ class Request(celery.worker.request.Request):
             self._job.terminate()
 
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
-        """Report a task's failure, unless the task was terminated and so has already been reported."""
-        if not (self._job and isinstance(exception_of(exc_info), StoppedError)):
+        """Report a task's failure, unless the task was stopped and that has already been reported."""
+        is_stopped = isinstance(exception_of(exc_info), StoppedError)
+        if not (self._job and is_stopped) or getattr(self, "awaits_termination", False):
             return super().on_failure(exc_info, *args, **options)
         if self._job.stop == _HARD_LIMIT:
             self.stack_at_limit = self._job.stack

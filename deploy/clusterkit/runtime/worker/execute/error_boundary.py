@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
+from billiard.exceptions import Terminated
 from celery import bootsteps
 from celery.app.trace import fast_trace_task, trace_task_ret
 from celery.concurrency import solo
@@ -22,7 +23,7 @@ from celery.worker.state import active_requests, reserved_requests, task_ready
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.compat.internals import snapshot
+from clusterkit.runtime.compat.internals import snapshot, worker_lost
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, prefork
 from clusterkit.runtime.compat.worker.consumer import intercept_jobs
@@ -127,6 +128,12 @@ class ErrorBoundary:
                     timed_out(False, outcome.seconds)  # noqa: FBT003 - Celery's signature
                 elif not green_pools.is_terminated():
                     (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)
+                elif getattr(request, "awaits_termination", False):
+                    # In another greenlet, because gevent may not have interrupted this one yet.
+                    if isinstance(outcome, runs.Result):  # the task has caught the interruption
+                        self._consumer.pool.spawn_n(succeeded, outcome)
+                    else:
+                        self._consumer.pool.spawn_n(failed, worker_lost(Terminated()))
             finally:
                 run.finished = True
 

@@ -152,6 +152,15 @@ def revoke_by_stamped_headers(state: ControlState[PoolOwner], headers: Any, **op
     return _revoke(state, revokes.stamps(headers), **options)
 
 
+@control_command(  # type: ignore[untyped-decorator]
+    variadic="task_id", args=[("signal", str)], signature="<signal> [id1 [id2 [... [idN]]]]"
+)
+def terminate(state: ControlState[PoolOwner], signal: str, task_id: Any, **_: Any) -> dict[str, str]:
+    """Revoke tasks by id, and kill those that are running."""
+    reply: dict[str, str] = revoke(state, task_id, terminate=True, signal=signal)
+    return reply
+
+
 #: The commands that a producer with the revoke permission may send.
 COMMANDS: Final = frozenset({"revoke", "revoke_by_stamped_headers"})
 
