@@ -19,8 +19,12 @@ if TYPE_CHECKING:
 KEY: Final = store_keys.REVOKED
 #: An argument of the `revoke` control command: the sender has stored the revoke.
 ALREADY_STORED: Final = "already_stored"
-#: Seconds for which an entry is kept: 12 days.
+#: Seconds for which an entry is kept at least: 12 days.
 KEPT: Final = 2**20
+#: Prefix of the sorted sets of the days on which a node consumed a queue, as the Unix times of their starts.
+_CONSUMED: Final = f"{store_keys.EXECUTIONS}consumed:"
+#: The days that each queue must have been consumed since a revoke, and the seconds until such a set expires.
+_DAY, _CONSUMED_DAYS, _CONSUMED_EXPIRY = 86_400, 12, 2**25
 #: Entries per command. The store serves other clients between commands.
 BATCH: Final = 1_000
 #: Prefixes for a task that was running when it was revoked, and for an aborted task.
@@ -47,7 +51,7 @@ def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
 def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
     """Return the Redis sorted set entries (member -> Unix time) that mark ``names`` as revoked.
 
-    ``names`` are task ids or ``header=stamp`` strings. An entry expires 12 days after its time. If
+    ``names`` are task ids or ``header=stamp`` strings. An entry is kept for 12 days after its time. If
     ``seconds`` is not 0, each name gets a second entry, which expires that much later.
     """
     now = time.time()
@@ -58,14 +62,33 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
 def add(scores: dict[str, float], store: Any) -> None:
     """Mark tasks as revoked in Redis. ``scores`` maps task ids or stamped headers to Unix times.
 
-    A mark expires 12 days after its time. If a mark already exists, the later time is kept.
+    A mark is kept for 12 days after its time. If a mark already exists, the later time is kept.
     """
     store.zadd(KEY, scores, gt=True)
 
 
-def forget(store: Any) -> None:
-    """Delete the revokes that have expired from the result store."""
-    store.zremrangebyscore(KEY, "-inf", time.time() - KEPT)
+def note_consumed(store: Any, queues: Iterable[str]) -> None:
+    """Record that a node consumes ``queues`` today, which lets revokes expire."""
+    today = int(time.time() // _DAY * _DAY)
+    with store.pipeline(transaction=False) as commands:
+        for queue in queues:
+            commands.zadd(_CONSUMED + queue, {today: today})
+            commands.zremrangebyscore(_CONSUMED + queue, "-inf", today - _CONSUMED_EXPIRY)
+            commands.expire(_CONSUMED + queue, _CONSUMED_EXPIRY)
+        commands.execute()
+
+
+def forget(store: Any, queues: Iterable[str] = ()) -> None:
+    """Delete the revokes that have expired from the result store.
+
+    A revoked task may wait in any of the cluster's ``queues``, for as long as that queue is paused or has no
+    node. A revoke therefore expires only when each queue has been consumed on 12 later days.
+    """
+    with store.pipeline(transaction=False) as commands:
+        for queue in queues:
+            commands.zrange(_CONSUMED + queue, -_CONSUMED_DAYS, -_CONSUMED_DAYS)
+        starts = [float(day[0]) if day else 0 for day in commands.execute()]
+    store.zremrangebyscore(KEY, "-inf", min([time.time() - KEPT, *starts]))
 
 
 def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:

@@ -14,6 +14,7 @@ workers for minutes.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import zlib
 from collections import deque
@@ -34,7 +35,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.internals import exception_of, snapshot
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import revokes
-from clusterkit.runtime.worker.protocols import Connected, ControlState, PoolOwner
+from clusterkit.runtime.worker.protocols import Connected, ControlState, PoolOwner, is_consuming
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -51,11 +52,14 @@ marks: Final = mmap.mmap(-1, MARKS + 1)
 _LISTED: Final = 1_000
 #: Seconds between two pages of revoked ids, and before a retry when the result store is down.
 _PAGE_DELAY, _RETRY_DELAY = 0.02, 30.0
+#: Seconds until a node first records which queues it consumes, and between later records.
+_FIRST_NOTE, _NOTE_INTERVAL = 30.0, 3_600.0
 #: A token for the latest `load`. Earlier loads stop.
 _current_load: Final[deque[object]] = deque(maxlen=1)
 
 
-class _Consumer(Connected, PoolOwner, Protocol): ...
+class _Consumer(Connected, PoolOwner, Protocol):
+    pauses: Any
 
 
 class Revoked(Ignore):
@@ -115,8 +119,19 @@ def load(app: Celery, consumer: _Consumer) -> None:
     token = invalidate()
     if backend := results.store_of(app):
         worker_state.revoked.maxlen = _LISTED
+        consumer.timer.call_after(_FIRST_NOTE, _note_consumed, (backend, consumer, token))
         if not isinstance(consumer.pool, solo.TaskPool):
             consumer.timer.call_after(_PAGE_DELAY, _load_page, (backend, consumer, token, 0))
+
+
+def _note_consumed(backend: results.Backend, consumer: _Consumer, token: object) -> None:
+    if token not in _current_load:
+        return
+    consumer.timer.call_after(_NOTE_INTERVAL, _note_consumed, (backend, consumer, token))
+    pauses = consumer.pauses.state()
+    if pauses["known"] and is_consuming(consumer):
+        with contextlib.suppress(RedisError):  # revokes are then kept for longer
+            revokes.note_consumed(backend.fail_fast_client, {*pauses["queues"]} - {*pauses["paused"]})
 
 
 def _load_page(backend: results.Backend, consumer: _Consumer, token: object, cursor: int) -> None:
@@ -125,7 +140,7 @@ def _load_page(backend: results.Backend, consumer: _Consumer, token: object, cur
     store, delay = backend.fail_fast_client, _PAGE_DELAY
     try:
         if not cursor:
-            revokes.forget(store)
+            revokes.forget(store, backend.cluster.queues)
         cursor, names = revokes.names(store, cursor)
     except RedisError as error:
         logger.warning("cannot load the revoked ids, so every task is checked in the result store: %s", error)
