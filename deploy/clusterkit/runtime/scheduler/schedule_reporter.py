@@ -190,6 +190,8 @@ class Reporter:
                 "The app has its own scheduler class. Entries that it has not loaded are missing,"
                 " and it may not follow these rules and next runs."
             )
+        # clusterkit's RedBeat scheduler restores a missing entry. A row may have been deleted on purpose.
+        if self._cluster.app_scheduler or hasattr(self._scheduler, "Model"):
             notes += self._left_out(entries) if len(entries) <= _MAX_ENTRIES else []
         for name in self._runs.keys() - {entry.name for entry in entries}:
             del self._runs[name]
@@ -246,8 +248,6 @@ class Reporter:
                     due = entry.due_start_time(zone)
                 row["next_run"] = _iso(due.timestamp(), zone)
         successes = [min(record.at, time.time()) for record in records if record.state in _DONE]
-        if run["outcome"] in _DONE:  # a node of 1.0.0rc2 only stores the result
-            successes.append(_seconds(run["last_run"]))
         row["last_success"] = _iso(max([_seconds(before.get("last_success")), *successes]), zone)
         due = self._unmet_due(row, before, rule, zone) if row["enabled"] else 0
         countdown = (getattr(entry, "options", None) or {}).get("countdown")

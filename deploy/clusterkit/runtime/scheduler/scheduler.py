@@ -171,6 +171,10 @@ class Scheduler(confirmed_runs.ConfirmedRuns, RedBeatScheduler):
     def __init__(self, app: Celery, **options: Any) -> None:
         registry.apply(registry.Role.SCHEDULER)
         self._clock_check = ClockCheck()
+        #: The name of an entry of `beat_schedule` -> its stored field `meta`, which has its last run.
+        self._last_meta: dict[str, str] = {}
+        #: The entries of `beat_schedule` that the last check did not find in the store.
+        self._vanished: set[str] = set()
         super().__init__(app, **options)
 
     def setup_schedule(self) -> None:
@@ -196,7 +200,10 @@ class Scheduler(confirmed_runs.ConfirmedRuns, RedBeatScheduler):
     def tick(self, *args: Any, **options: Any) -> float:
         """Send the tasks that are due, and return the seconds until the next tick."""
         now = maybe_make_aware(self.app.now()).astimezone(UTC)
-        if self._clock_check.is_due(now):
+        is_check_due = self._clock_check.is_due(now)
+        if is_check_due or self._vanished:
+            self._restore_vanished()
+        if is_check_due:
             for name in last_run_in_future(get_redis(self.app), now):
                 _log.warning("beat: the last run of %r is in the future; it now counts as just run", name)
                 with contextlib.suppress(KeyError):  # it was deleted meanwhile
@@ -204,6 +211,45 @@ class Scheduler(confirmed_runs.ConfirmedRuns, RedBeatScheduler):
                     entry.next(last_run_at=now, only_update_last_run_at=True)
         seconds: float = super().tick(*args, **options)
         return seconds
+
+    def maybe_due(self, entry: Any, **options: Any) -> Any:
+        """Send ``entry`` if it is due, and remember its last run. Return the seconds to its next check."""
+        seconds = super().maybe_due(entry, **options)
+        if entry.name in self.app.conf.beat_schedule and (
+            meta := get_redis(self.app).hget(entry.key, "meta")
+        ):
+            self._last_meta[entry.name] = meta
+        return seconds
+
+    def _restore_vanished(self) -> None:
+        """Store each entry of `beat_schedule` again whose record is gone, with its last run.
+
+        The next release's standby removes an entry on purpose: first its record, and then its name in
+        `STATICS`. So an entry must be listed there, and be missing, in two checks.
+        """
+        store, entries = get_redis(self.app), self.app.conf.beat_schedule
+        listed = store.smembers(STATICS)
+        names = [name for name in entries if name in listed]
+        with store.pipeline(transaction=False) as commands:
+            for name in names:
+                commands.hget(PREFIX + name, "meta").hget(PREFIX + name, "definition").zscore(
+                    DUE, PREFIX + name
+                )
+            replies = iter(commands.execute())
+        vanished = set()
+        for name, meta, definition, due in zip(names, replies, replies, replies, strict=True):
+            if meta:
+                self._last_meta[name] = meta
+            if not definition or due is None:
+                vanished.add(name)
+        for name in vanished & self._vanished:
+            _log.warning("beat: restoring %r from beat_schedule, because its record has vanished", name)
+            if name in self._last_meta:
+                store.hsetnx(PREFIX + name, "meta", self._last_meta[name])
+            self.update_from_dict({name: entries[name]})
+            with contextlib.suppress(KeyError):  # RedBeat has logged why it cannot store the entry
+                store.zadd(DUE, {PREFIX + name: self.Entry.from_key(PREFIX + name, app=self.app).score})
+        self._vanished = vanished - self._vanished
 
     def apply_async(self, entry: RedBeatSchedulerEntry, *args: Any, **options: Any) -> Any:
         """Send the task of `entry`, without the beat-only option `starting_deadline`."""

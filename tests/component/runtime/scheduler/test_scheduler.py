@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -25,6 +25,7 @@ from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 
 from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX
 from clusterkit.runtime.scheduler import app_scheduler
 from clusterkit.runtime.scheduler.scheduler import Scheduler, scheduler_of
 from tests.support.harness import eventually
@@ -306,6 +307,7 @@ django.setup()
 django.core.management.call_command("migrate", verbosity=0)
 from django_celery_beat.models import IntervalSchedule, PeriodicTask
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
+from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX
 from clusterkit.runtime.scheduler import app_scheduler, database_scheduler
 
 app = Celery("shop", broker="memory://")
@@ -485,3 +487,47 @@ def test_a_signal_during_a_tick_closes_the_scheduler_only_after_the_tick_has_unw
         for number, handler in handlers.items():
             signal.signal(number, handler)
     assert calls == ["unwound", "closed"]
+
+
+def ticking(app: App) -> Callable[[timedelta], None]:
+    """Start a scheduler, and return a function that runs it for a given time."""
+    scheduler = Scheduler(app=app, max_interval=30)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+
+    def run_for(span: timedelta) -> None:
+        until = app.time + span
+        while app.time < until:
+            app.time += timedelta(seconds=max(scheduler.tick(), 0) + 0.01)
+
+    return run_for
+
+
+@pytest.mark.parametrize("lost", ["record", "due time", "both"])
+def test_restores_a_vanished_entry_without_skipping_or_repeating_a_run(app: App, lost: str) -> None:
+    app.time = datetime(2027, 1, 4, 8, 0, 10, tzinfo=UTC)
+    plan(app, report=crontab(minute="*/10"), poll=schedule(10 * MINUTE))
+    run_for, store = ticking(app), get_redis(app)
+    for minutes in (10.1, 9.5):  # just after a run, and just before the next
+        run_for(minutes * MINUTE)
+        for key in (f"{PREFIX}report", f"{PREFIX}poll"):
+            if lost != "due time":
+                store.delete(key)
+            if lost != "record":
+                store.zrem(DUE, key)
+    run_for(15 * MINUTE)
+    assert {name: [time.minute // 10 for time in times] for name, times in app.ran.items()} == {
+        "report": [1, 2, 3],
+        "poll": [1, 2, 3],
+    }
+
+
+def test_does_not_restore_an_entry_that_the_next_release_has_removed(app: App) -> None:
+    app.time = datetime(2027, 1, 4, 8, tzinfo=UTC)
+    plan(app, old=schedule(MINUTE))
+    run_for, own = ticking(app), app.conf.beat_schedule
+    run_for(MINUTE / 2)
+    plan(app)
+    Scheduler(app=app)  # a standby
+    app.conf.beat_schedule = own
+    run_for(5 * MINUTE)
+    assert (app.ran, get_redis(app).exists(f"{PREFIX}old")) == ({}, 0)
