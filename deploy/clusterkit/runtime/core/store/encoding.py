@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import json
 from typing import Any, Final
 
 from celery.utils.serialization import get_pickled_exception
@@ -20,6 +21,16 @@ from clusterkit.runtime.core.store.chords import ChordBackend
 
 #: Levels of containers that a preview keeps around a value that is not JSON. This also breaks cycles.
 _DEPTH: Final = 4
+
+
+def _loads_any_type(text: bytes | str) -> Any:
+    def decoded(fields: dict[str, Any]) -> Any:
+        try:
+            return kombu_json.object_hook(fields)
+        except Exception:  # noqa: BLE001 - the app may also have its own form of a type that kombu knows
+            return fields
+
+    return json.loads(text, object_hook=decoded)
 
 
 class EncodingBackend(ChordBackend):
@@ -46,9 +57,13 @@ class EncodingBackend(ChordBackend):
         """Deserialize a value from the result store.
 
         If the value was written with a serializer other than JSON or this app's `result_serializer`, return
-        the JSON approximation (preview) that is stored with it.
+        the JSON approximation (preview) that is stored with it. A tool has none of the app's code, so it
+        leaves a value of a type that the app has registered in its stored form.
         """
-        return stored_results.decode(payload, self._app_serializer, super().decode)
+        is_tool = payload is not None and hasattr(self.app, "clusterkit_tool")
+        return stored_results.decode(
+            payload, self._app_serializer, _loads_any_type if is_tool else super().decode
+        )
 
     def preview(self, value: Any, depth: int = _DEPTH) -> Any:
         """Return ``value`` with a `repr` in place of each part that JSON cannot represent."""
