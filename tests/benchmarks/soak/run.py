@@ -431,7 +431,7 @@ def _measure(process: psutil.Process) -> dict[str, Any]:
     service = process.environ().get("SUPERVISOR_PROCESS_NAME", "").partition(".")[0]
     if process == psutil.Process():
         service = "producer"
-    elif service:  # a pool process is replaced after 10,000 tasks
+    elif service:  # a pool process may have been replaced
         cpu += times.children_user + times.children_system
     return {
         "service": service or "supervisord",

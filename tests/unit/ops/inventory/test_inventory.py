@@ -52,7 +52,7 @@ def test_defaults_are_filled_in(inventory: Inventory) -> None:
         1,
         3_600,
     )
-    assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (10_000, None)
+    assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (None, None)
     assert cluster.warnings == ()
 
 

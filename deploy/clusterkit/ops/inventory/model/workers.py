@@ -110,10 +110,6 @@ AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
     "solo": AutoConcurrency(per_core=0, plus=1),
 }
 
-#: Default `max_tasks_per_child`. At 1,000, a node with short tasks forks several times a second, and
-#: `make bench BENCH=drain` loses 10 to 30 %.
-DEFAULT_TASKS_PER_CHILD: Final = 10_000
-
 #: Default `watchdog_timeout`. Where tasks share the main process, one may hold the GIL as long as on stock
 #: Celery: two of RabbitMQ's default heartbeat timeouts. The solo pool has no heartbeats, and so no limit.
 _WATCHDOG_TIMEOUTS: Final = dict.fromkeys(POOLS, 120) | {"prefork": 40, "solo": 0}
@@ -184,7 +180,7 @@ class WorkerNode(Model):
     tasks; Flower still lists the node, and metrics still count every task."""
 
     max_tasks_per_child: int | None = Field(default=None, ge=1)
-    """Replace a pool process after this many tasks. Prefork only. Default: 10000."""
+    """Replace a pool process after this many tasks, to contain a leak. Prefork only. Default: no limit."""
 
     max_memory_per_child: Size | None = None
     """Replace a pool process between tasks if the process's resident memory (RSS, including the app) exceeds
@@ -224,13 +220,6 @@ class WorkerNode(Model):
 
     writable: Directories = ()
     """Directories this node may write to, in addition to the top-level `writable`."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _set_defaults(cls, data: Any) -> Any:
-        if isinstance(data, dict) and data.get("pool", "prefork") == "prefork":
-            return {"max_tasks_per_child": DEFAULT_TASKS_PER_CHILD, **data}
-        return data
 
     @property
     def auto_concurrency(self) -> AutoConcurrency:

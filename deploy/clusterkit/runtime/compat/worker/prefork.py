@@ -14,6 +14,7 @@ import math
 import os
 import signal
 import threading
+import time
 import weakref
 from collections import Counter
 from dataclasses import dataclass
@@ -42,6 +43,8 @@ _KIB: Final = 1024
 _POLL_INTERVAL: Final = 0.1
 #: Seconds that a terminated process has to exit, as with `docker stop`. An async task may use 5 of them.
 KILL_AFTER = 10.0
+#: A new process may take this many times as long to start as the slowest one so far.
+_START_FACTOR: Final = 3
 
 
 @dataclass
@@ -88,6 +91,8 @@ class Pool(_Pool):
         self.trackers: dict[int, subprocesses.Tracker] = {}
         #: Process id -> the timer that kills this terminated process.
         self._kills: dict[int, threading.Timer] = {}
+        #: Process id -> when it was forked, until it is ready for tasks.
+        self._starting: dict[int, float] = {}
         limits.tasks, limits.memory = maxtasksperchild or math.inf, max_memory_per_child
         super().__init__(*args, **options)
 
@@ -157,7 +162,23 @@ class Pool(_Pool):
         tracker = subprocesses.Tracker()
         process = pool_probes.fork(functools.partial(super()._create_worker_process, i))
         self.trackers[process.pid] = tracker
+        self._starting[process.pid] = time.monotonic()
         return process
+
+    def on_process_alive(self, pid: int) -> None:
+        """Handle a process that has finished ``worker_process_init``."""
+        self._allow_for_start(pid)
+        super().on_process_alive(pid)
+
+    def _allow_for_start(self, pid: int) -> None:
+        """Extend ``worker_proc_alive_timeout`` after a slow start, or after a start that it has cut short.
+
+        Celery exempts the first processes from that limit. A node with a slow ``worker_process_init`` would
+        therefore start, and then kill every replacement.
+        """
+        if forked := self._starting.pop(pid, None):
+            needed = _START_FACTOR * (time.monotonic() - forked)
+            self._proc_alive_timeout: float = max(self._proc_alive_timeout, needed)
 
     def _event_process_exit(self, hub: Any, proc: Any) -> None:
         # A process closes its pipes just before it exits. If it is still alive, Celery 5.7 waits another 5 s.
@@ -173,6 +194,7 @@ class Pool(_Pool):
             exited = set(before) - set(self._pool)
             for process in exited:
                 pool_probes.probes.pop(process.pid, None)
+                self._allow_for_start(process.pid)
                 if timer := self._kills.pop(process.pid, None):
                     timer.cancel()
                 if tracker := self.trackers.pop(process.pid, None):

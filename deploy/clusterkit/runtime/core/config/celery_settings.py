@@ -66,7 +66,9 @@ _NO_LOSS: Final = {
         "a publish returns only when RabbitMQ has the message on disk",
     ),
     "worker_proc_alive_timeout": Override(
-        30.0, "a busy host starts a process slowly; a higher value is kept", lambda own: (own or 0) > 30
+        30.0,
+        "a busy host starts a process slowly; a higher value is kept, and a slow start raises it",
+        lambda own: (own or 0) > 30,
     ),
     "result_backend_always_retry": Override(True, "a task is acknowledged only after its result is stored"),
     "worker_consumer": Override(
@@ -166,7 +168,7 @@ MAPPED: Final = {
         "prefetch_multiplier",
         "the broker's consumer timeout needs a limit, and celery-batches needs at least flush_every",
     ),
-    "worker_max_tasks_per_child": ("max_tasks_per_child", "processes are replaced to contain memory leaks"),
+    "worker_max_tasks_per_child": ("max_tasks_per_child", _WHOLE),
     "worker_max_memory_per_child": ("max_memory_per_child", _WHOLE),
     "worker_concurrency": ("concurrency", _WHOLE),
     "worker_pool": ("pool", "only prefork, threads and solo work as a setting; set the node's `pool`"),

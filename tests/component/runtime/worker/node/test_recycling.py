@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -34,7 +35,7 @@ class Looped:
 
     def __init__(self, **limits: Any) -> None:
         self.hub = Hub(timer=Timer())
-        self.pool = Pool(2, threads=False, proc_alive_timeout=TIMEOUT, **limits)
+        self.pool = Pool(2, threads=False, **{"proc_alive_timeout": TIMEOUT, **limits})
         self.pool.register_with_event_loop(self.hub)
         self.until(lambda: len(self.pool._all_inqueues) == 2)
 
@@ -113,3 +114,23 @@ def test_a_process_that_exits_is_replaced_at_once(
     node = looped()
     for _ in range(10):
         node.lose()
+
+
+@pytest.mark.parametrize("slow_from_the_start", [True, False])
+def test_a_process_that_starts_slowly_can_be_replaced(
+    looped: Callable[..., Looped], tmp_path: Path, slow_from_the_start: bool
+) -> None:
+    slow = tmp_path / "slow"
+    if slow_from_the_start:
+        slow.touch()
+    node = looped(proc_alive_timeout=0.1, initializer=lambda: time.sleep(0.5 if slow.exists() else 0))
+    first = {process.pid for process in node.pool._pool}
+    slow.touch()
+    node.lose()
+    node.until(
+        lambda: (
+            {process.pid for process in node.pool._fileno_to_inq.values()} - first
+            or node.pool.replaced["died"] > 5
+        )
+    )
+    assert node.pool.replaced["died"] <= 5

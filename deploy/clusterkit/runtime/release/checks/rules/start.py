@@ -83,8 +83,8 @@ def node_hooks(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 def inherited_random_state(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """A prefork process inherits a generator's state from the import of the app.
 
-    That is so on stock Celery too, but a cluster also replaces its processes (`max_tasks_per_child`). The
-    functions of the modules `random` and `numpy.random` are safe, because each process gets a new seed.
+    That is so on stock Celery too. The functions of the modules `random` and `numpy.random` are safe, because
+    each process gets a new seed.
     """
     if any(node.pool == "prefork" for node in cluster.worker_nodes):
         yield from manifest.get("random_generators", ())
