@@ -57,7 +57,7 @@ class Project:
             check=False,
         )
         assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code else done.stdout
+        return done.stderr if code and arguments[0] != "check" else done.stdout
 
     def submit(self, task: str, *args: object) -> object:
         return json.loads(self.run("submit", task, json.dumps(args), "--timeout", str(WAIT_TIMEOUT)))
@@ -100,19 +100,28 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     assert " clusterkit run -- python manage.py runserver" in printed
     assert " clusterkit check\n" in printed
 
-    report = project.run("check", "--static")
-    assert len(report.split()) <= 200, report
-    for line in ("warning data-in-release: ", "DATABASES['default']: db.sqlite3", "differences.md"):
+    report = project.run("check", "--static", code=8)
+    assert len(report.split()) <= 250, report
+    for line in ("error data-in-release: ", "DATABASES['default']: db.sqlite3", "differences.md"):
         assert line in report
     shared = project.folder / "deploy/clusters/shared.yml"
-    shared.write_text(f"{shared.read_text()}accepted_findings: [data-in-release]\n")
+    shared.write_text(f"{shared.read_text()}accepted_findings: [data-in-release]\nresult_backend: cluster\n")
     findings = json.loads(project.run("check", "--static", "--cluster", "production", "--json"))[
         "findings"
     ]  # no such hosts
     assert [finding["id"] for finding in findings if finding["accepted"]] == ["data-in-release"]
     assert not list(project.folder.glob("deploy/clusters/*/vault*"))
 
+    (project.folder / "proj/clock.py").write_text(
+        "from celery.beat import Scheduler\nclass Clock(Scheduler): ..."
+    )
+    with (project.folder / "proj/settings.py").open("a") as settings:
+        settings.write("CELERY_BEAT_SCHEDULER = 'proj.clock:Clock'\n")
+        settings.write("CELERY_BROKER_TRANSPORT_OPTIONS = {'priority_steps': [0, 5]}\n")
     with project.deployed():
+        project.run("cluster", "up")  # keeps what the first deployment has taken from the app
+        client = json.loads((project.folder / ".cluster/local/client.json").read_text())
+        assert (client["app_scheduler"], client["priority_order"]) == ("app", "redis")
         assert Project(tool, project.folder / "demoapp").submit("demoapp.tasks.add", 2, 3) == 5
 
 

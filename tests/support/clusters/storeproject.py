@@ -16,6 +16,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "environment": {"DJANGO_SETTINGS_MODULE": "store.settings"},
     "secrets": {"DATABASE_URL": {"file": "secrets.yml"}, "SECRET_KEY": {"file": "secrets.yml"}},
     "hooks": {"before_release": ["python manage.py migrate --noinput"]},
+    "result_backend": "cluster",  # instead of the app's `django-db`
     "system_packages": ["libpq5"],
     "queues": {"default": {}},
     "worker_nodes": [{"name": "main", "queues": ["default"], "concurrency": 2, "task_events": False}],

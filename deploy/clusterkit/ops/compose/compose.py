@@ -18,7 +18,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import folder, plan
 from clusterkit.ops.compose import images as compose_images
-from clusterkit.ops.config import app_report, app_settings, cluster_files, routes, sizes, topology
+from clusterkit.ops.config import app_report, app_settings, cluster_files, sizes, topology
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, store_size
 from clusterkit.ops.health.models import Hosts, ServiceStatus
@@ -102,8 +102,11 @@ def up(
         progress.start(_IMAGES)
         sources = compose_images.sources(cluster, built, debian)
         tags = compose_images.ensure(sources, progress.doing)
-        manifest = compose_images.manifest(cluster, tags["worker"], environment)
-        cluster = app_settings.adopted(routes.derived(cluster, manifest, progress.notify), manifest)
+        cluster, manifest = app_settings.imported(
+            cluster,
+            lambda tried: compose_images.manifest(tried, tags["worker"], environment),
+            progress.notify,
+        )
         project = replace(project, cluster=cluster)
         record = releases.Record.load(cluster)
         report = app_report.of(cluster, {"": manifest}, record)
@@ -129,6 +132,7 @@ def up(
         with hooks.around():
             for name in folder.write_own(project, files, debian):
                 progress.notify(f"{project.folder / name} was edited, and has been replaced")
+            snapshot.save_app_settings(cluster)  # with the next files, the cluster counts as deployed
             cluster_files.write_here(cluster, secrets, manifest["tasks"])
             progress.start(_SERVERS)
             compose.up_servers(planned, tags)
@@ -137,7 +141,6 @@ def up(
             progress.start(_WORKERS)
             compose.up()
             changes.save()
-            snapshot.save_app_settings(cluster)
             secret_store.forget(cluster)
             progress.notify(*logins.record(cluster))
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory import omitted
 from clusterkit.runtime.release.checks.findings import RULES
 from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE, Report
 
@@ -16,19 +17,27 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 
+def is_deployed(cluster: Cluster, record: Record) -> bool:
+    """Return whether ``cluster`` has run an app. An exported Compose project has no release history."""
+    is_exported = cluster.service_backend == "compose" and omitted.deployed(cluster.state_dir)
+    return bool(record.current or is_exported)
+
+
 def of(cluster: Cluster, manifests: Mapping[str, Manifest], record: Record | None = None) -> Report:
     """Return the report for an app. ``manifests`` has its description on each host that has imported it.
 
-    ``record`` is the release history, which shows which findings are new.
+    ``record`` is the release history, which shows which findings are new. Without it, none is.
     """
-    known = record.current.findings if record and record.current else None
+    known = record.current.findings if record and record.current else cluster.restored_findings
+    is_first = record is not None and known is None and not is_deployed(cluster, record)
     if cluster.servers_only:  # the hosts have imported only Flower's app
         return Report.of(cluster, {"tasks": {}}, known=known)
     common: Manifest = {
         "memory": max(manifest.get("memory", 0) for manifest in manifests.values()),
         "defaults_by_host": {host: manifest.get("defaults", {}) for host, manifest in manifests.items()},
     }
-    return Report.of(cluster, *(manifest | common for manifest in manifests.values()), known=known)
+    on_hosts = (manifest | common for manifest in manifests.values())
+    return Report.of(cluster, *on_hosts, known=known, is_first=is_first)
 
 
 def refuse_errors(report: Report, *, is_back: bool = False) -> None:

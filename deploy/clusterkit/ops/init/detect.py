@@ -26,6 +26,7 @@ from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.rules import every
+from clusterkit.runtime.release.checks.rules.settings import is_followed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -43,6 +44,14 @@ _FINDS_TASKS: Final = re.compile(
     r"autodiscover_tasks|config_from_\w+|(celery_)?(imports|include)", re.IGNORECASE
 )
 _SERIALIZER: Final = re.compile(r"(celery_)?(task|result)_serializer", re.IGNORECASE)
+#: An inventory key -> the names of the Celery setting that it follows.
+_CHOICES: Final = {
+    "result_backend": re.compile(r"(celery_)?result_backend", re.IGNORECASE),
+    "beat_scheduler": re.compile(r"(celery_?)?beat_scheduler", re.IGNORECASE),
+}
+_BROKER: Final = re.compile(r"(\w+_)?broker(_url)?", re.IGNORECASE)
+_PRIORITIES: Final = re.compile(r"(celery_|task_)+default_priority|priority_steps", re.IGNORECASE)
+_AMQP_PRIORITIES: Final = re.compile(r"(celery_|task_)+queue_max_priority", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"://|host|server", re.IGNORECASE)
 _SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
 #: An image such as `python:3.13-slim` or `uv:python3.13-trixie`, or a build argument for its tag.
@@ -84,6 +93,8 @@ class Detected:
     warnings: tuple[str, ...] = ()
     serializers: tuple[str, ...] = ()
     """The serializers other than JSON that the app's settings choose."""
+    choices: dict[str, str] = field(default_factory=dict)
+    """The inventory keys that keep the app's result backend, scheduler and order of priorities."""
 
     def lines(self, label: Literal["taken", "omitted"]) -> list[str]:
         """Return the lines that say where each key came from, or what was left out."""
@@ -166,6 +177,8 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
     declared.taken += [
         f"{path.relative_to(root)}: {name}, in `serializers`" for name, path in serializers.items()
     ]
+    choices = _choices(modules, folder, declared, production)
+    declared.taken += [f"the app's settings: {key}: {value}" for key, value in choices.items()]
     found = Detected(
         app,
         folder,
@@ -178,10 +191,54 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
         hook,
         problems,
         (*serializers,),
+        choices,
     )
     if extra := found.nodes()[len(declared.nodes) or 1 :]:
         declared.taken.append(f"the app's code: the worker node extra; queues {','.join(extra[0]['queues'])}")
     return found
+
+
+def _deployed_nodes(modules: Modules, folder: Path) -> Iterator[tuple[Path, ast.AST]]:
+    for path, tree in modules.items():
+        if path.is_relative_to(folder) and not installs.FOR_DEVELOPERS.search(str(path.relative_to(folder))):
+            yield from ((path, node) for node in ast.walk(tree))
+
+
+def _choices(
+    modules: Modules, folder: Path, declared: Translation, production: Translation
+) -> dict[str, str]:
+    """Return the keys that follow the app. A doubtful case gives none, and a deployment then decides."""
+    nodes = [node for _, node in _deployed_nodes(modules, folder)]
+    settings = [pair for node in nodes for pair in _pairs(node)]
+    apps = (node for node in nodes if _is_app(node, {"Celery"}))
+    settings += [("result_backend", value) for app in apps for key, value in _pairs(app) if key == "backend"]
+    choices = {}
+    for key, pattern in _CHOICES.items():
+        values = [value for name, value in settings if pattern.fullmatch(name)]
+        if values and all(
+            isinstance(value, ast.Constant) and is_followed(key, _name(value)) for value in values
+        ):
+            choices[key] = "app"
+    if declared.scheduler:  # beat's --scheduler has precedence over the setting
+        choices.pop("beat_scheduler", None)
+    urls = [url for name, value in settings if _BROKER.fullmatch(name) for url in _strings(ast.walk(value))]
+    for worker in filter(None, (declared.worker, production.worker)):
+        urls += [str(given.value) for name, given in worker.variables.items() if _BROKER.fullmatch(name)]
+    schemes = {url.partition("://")[0] for url in urls if "://" in url}
+    if schemes and schemes <= {"redis", "rediss", "sentinel"} and _has_redis_priorities(nodes):
+        choices["priority_order"] = "redis"
+    return choices
+
+
+def _has_redis_priorities(nodes: list[ast.AST]) -> bool:
+    """Return whether the code uses priorities, and does not configure them for RabbitMQ."""
+    names = {name for node in nodes for name, _ in _pairs(node)}
+    takers = {*_SENDERS, "task", "shared_task"} - {"set"}  # many other objects have that method
+    calls = (node for node in nodes if isinstance(node, ast.Call) and _name(node.func) in takers)
+    is_used = any(map(_PRIORITIES.fullmatch, names)) or any(
+        "priority" in dict(_pairs(call)) for call in calls
+    )
+    return is_used and not any(map(_AMQP_PRIORITIES.fullmatch, names))
 
 
 def _serializers(modules: Modules, folder: Path) -> dict[str, Path]:
@@ -191,9 +248,7 @@ def _serializers(modules: Modules, folder: Path) -> dict[str, Path]:
     """
     chosen = {
         _name(value) if isinstance(value, ast.Constant) else "unknown": path
-        for path, tree in modules.items()
-        if path.is_relative_to(folder) and not installs.FOR_DEVELOPERS.search(str(path.relative_to(folder)))
-        for node in ast.walk(tree)
+        for path, node in _deployed_nodes(modules, folder)
         for setting, value in _pairs(node)
         if _SERIALIZER.fullmatch(setting)
     }

@@ -10,7 +10,7 @@ import contextlib
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE, AppSettings
+from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE, CHOICES, AppSettings
 from clusterkit.ops.inventory.model.cluster import Derivation
 from clusterkit.ops.inventory.model.workers import DEFAULT_PROFILE, profiles_of
 from clusterkit.ops.inventory.strict import Model
@@ -87,8 +87,8 @@ def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: Rout
 
 def with_app_settings(cluster: Cluster, raw: dict[str, Any]) -> Cluster:
     """Return ``cluster`` with the deployed app's settings for the keys that the inventory ``raw`` omits."""
-    is_free = "result_expires" not in raw and cluster.result_backend == "cluster"
-    omitted: dict[str, dict[str, Any]] = {"": {"result_expires": cluster.result_expires} if is_free else {}}
+    top = (*CHOICES, "result_expires") if cluster.result_backend == "cluster" else CHOICES
+    omitted: dict[str, dict[str, Any]] = {"": {key: getattr(cluster, key) for key in top if key not in raw}}
     for node, written in zip(cluster.worker_nodes, raw["worker_nodes"], strict=True):
         keys = (AppSettings.model_fields.keys() & type(node).model_fields) - written.keys()
         if cluster.profile_of(node) != DEFAULT_PROFILE:  # the inventory has chosen these too

@@ -24,13 +24,14 @@ from rich.console import Console
 
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.config import app_report, app_settings, routes
+from clusterkit.ops.config import app_report, app_settings
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.state.credentials import app_environment, secrets
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.release.hook import HookOrder
 from tests.component.ops.build.test_wheelhouse import sdist, wheel
 from tests.support.checks import advice
@@ -40,6 +41,7 @@ from tests.unit.ops.build.test_app_wheel import write
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
     from clusterkit.runtime.release.checks.report import Report
 
 KIT = ROOT / "deploy/clusterkit"
@@ -84,6 +86,20 @@ def _stop_the_importer() -> Iterator[None]:
 
 def imported(cluster: Cluster) -> Report:
     """Return the findings without building a release: the app is imported in the tests' environment."""
+    cluster, manifest = app_settings.imported(cluster, describe, lambda _: None)
+    return app_report.of(cluster, {"": manifest}, Record.load(cluster))
+
+
+def deployed_before(cluster: Cluster) -> Report:
+    """Return the findings on a cluster whose deployed release had none."""
+    cluster.state_dir.mkdir(exist_ok=True)
+    record = Record.load(cluster)
+    record.deployed("release", "up", ".", {})
+    record.update_tasks({}, None, [])
+    return imported(cluster)
+
+
+def describe(cluster: Cluster) -> Manifest:
     environment = app_environment.load(cluster)
     app = App(cluster, secrets.generate(cluster.own_users), environment, "release")
     file = cluster.root / "cluster-file"
@@ -95,9 +111,8 @@ def imported(cluster: Cluster) -> Report:
     while (line := process.stdout.readline()) and not line.startswith("exit"):
         lines.append(line)
     assert line == "exit 0\n"
-    manifest = json.loads("".join(lines))
-    cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
-    return app_report.of(cluster, {"": manifest})
+    manifest: Manifest = json.loads("".join(lines))
+    return manifest
 
 
 def built(cluster: Cluster) -> Report:
@@ -307,7 +322,7 @@ CASES = [
         )
     ),
     Case("priorities_and_prefetch", "prefetch_multiplier", task("priority=3"), nodes(), "worker_nodes"),
-    Case("priority_order", "priority_order", task("priority=3")),
+    Case("priority_order", "priority_order", task("priority=3"), run=deployed_before),
     Case(
         "priority_order",
         "priority_order",
@@ -327,7 +342,12 @@ CASES = [
         {"environment": {"SHOP_BROKER": "redis://old/1"}},
     ),
     Case("replaced_result_backend", "result_backend", BACKEND, PRODUCERS | {"result_expires": 60}),
-    Case("replaced_scheduler", "beat_scheduler", SCHEDULER),
+    Case(
+        "replaced_scheduler",
+        "beat_scheduler",
+        f"{SCHEDULER}app.conf.beat_schedule = {{}}",
+        run=deployed_before,
+    ),
     Case(
         "rerun_after_timeout",
         "acks_on_timeout",
@@ -338,6 +358,7 @@ CASES = [
         "result_compression",
         f'class Settings:\n  result_compression = "bzip2"\n  {HERE}\napp.config_from_object(Settings)',
     ),
+    Case("results_expire", "result_expires", "app.conf.result_expires = None"),
     Case("result_store_access", "result_backend", BACKEND + task(body='app.backend.client.lock("report")')),
     Case(
         "serializer_not_enabled",
@@ -370,6 +391,7 @@ CASES = [
         "start_failure",
         "result_backend",
         f'{BACKEND}signals.worker_ready.connect(lambda **_: app.backend.set("hits", "1"), weak=False)',
+        {"result_backend": "cluster"},
         run=started,
     ),
     Case("start_failure", "C_FORCE_ROOT", "", {"serializers": ["pickle"]}, run=started),
@@ -515,7 +537,7 @@ def kept(settings: Any) -> set[tuple[Any, ...]]:
         pytest.param(
             case,
             id="-".join(filter(None, [case.origin, *case.keys.split(), case.variant])),
-            marks=() if case.run is imported or case.is_gate else pytest.mark.long,
+            marks=() if case.run in {imported, deployed_before} or case.is_gate else pytest.mark.long,
         )
         for case in CASES
     ],
@@ -549,6 +571,27 @@ def test_the_printed_line_removes_the_problem(case: Case, tmp_path: Path) -> Non
     assert not report.errors, report.text()
     left = [subject for finding in report.findings if finding.id == name for subject in finding.subjects]
     assert not (set(left) & set(subjects) if case.remains else left), report.text()
+
+
+def test_a_new_cluster_checks_the_schedule_against_the_scheduler_that_it_follows(tmp_path: Path) -> None:
+    report = imported(loader.load("local", create(Case("", "", SCHEDULER), tmp_path / "project").root))
+    assert [(error.id, error.subjects) for error in report.errors] == [("ignored-schedule", ("often",))]
+
+
+@pytest.mark.parametrize(
+    ("code", "is_refused"),
+    [
+        ("@signals.beat_init.connect\ndef add(sender, **_):\n    sender.scheduler.add(name='a')", True),
+        ("def add(sender, **_):\n    sender.scheduler.add(name='a')\nsignals.beat_init.connect(add)", True),
+        ("def add(crawler):\n    crawler.scheduler.add('a')", False),
+    ],
+)
+def test_refuses_added_entries_only_in_a_receiver_of_beat_init(
+    code: str, is_refused: bool, tmp_path: Path
+) -> None:
+    report = imported(loader.load("local", create(Case("", "", code), tmp_path / "project").root))
+    (severity,) = (finding.severity for finding in report.findings if finding.id == "added-entries")
+    assert severity == ("error" if is_refused else "warning")
 
 
 def test_the_lines_that_init_prints_let_setuptools_find_the_package(tmp_path: Path) -> None:

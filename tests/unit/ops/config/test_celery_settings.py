@@ -58,6 +58,7 @@ def test_a_worker_has_the_apps_value_of_every_kept_setting(inventory: Inventory)
 
 def test_every_override_applies_and_is_shown_with_both_values_and_the_reason(inventory: Inventory) -> None:
     own = dict.fromkeys([*rules.OVERRIDES, *rules.REPLACED], 7)
+    inventory.settings(result_backend="result_backend: cluster", beat_scheduler="beat_scheduler: cluster")
     app = joined(**own)
     _, lines = deploy(inventory.load(), app)
     shown = {line.partition(" = ")[0]: line for line in lines}

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 #: In the state directory: the `AppSettings` of the last deployments, as a JSON list, oldest first.
 APP_SETTINGS_FILE: Final = "app-settings.json"
+#: The keys that a cluster takes from its app only in the first deployment. A later change would strand the
+#: stored results or schedule entries, or reverse the priorities of exported producers.
+CHOICES: Final = ("result_backend", "beat_scheduler", "priority_order")
 #: Seconds that a task has to clean up if the app has a soft time limit beyond the default hard limit.
 _CLEAN_UP: Final = 300
 
@@ -31,6 +34,9 @@ class AppSettings(Model):
     pool: Literal["prefork", "threads", "solo"] | None = None
     task_events: bool | None = None
     result_expires: PositiveInt | None = None
+    result_backend: Literal["app"] | None = None
+    beat_scheduler: Literal["app"] | None = None
+    priority_order: Literal["redis"] | None = None
     batched: dict[str, NonNegativeInt] = Field(default={})
     """Queue ("" for the default) -> the messages that its celery-batches tasks collect before they run."""
 

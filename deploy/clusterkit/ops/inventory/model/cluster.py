@@ -98,6 +98,8 @@ class Cluster(Settings):
     """Worker node ("" for the top level) -> key that the app's settings may fill -> clusterkit's default."""
     app_settings: tuple[AppSettings, ...] = Field(default=(), exclude=True)
     """The app's settings in the last deployments, oldest first. The newest have filled the omitted keys."""
+    restored_findings: tuple[str, ...] | None = Field(default=None, exclude=True)
+    """During a restore, the `Report.marks` of the backup's release, which the cluster has already had."""
     existing: Existing | None = Field(default=None, exclude=True)
     """The existing servers, if this command has read their secrets. Use `state.existing.of`."""
     ports_place: str = ""

@@ -240,12 +240,14 @@ class Settings(Model):
 
     result_backend: Provider = "cluster"
     """Where task results are stored: `cluster` for the cluster's result store, or `app` for the backend in
-    the app's `result_backend` setting. With `app`, some guarantees depend on that backend."""
+    the app's `result_backend` setting. With `app`, some guarantees depend on that backend. A new cluster
+    [follows the app](../howto/app-settings.md#serializers-result-backend-and-scheduler) by default."""
 
     beat_scheduler: Scheduler = "cluster"
     """The beat scheduler: `cluster` for clusterkit's, `app` for the class in the app's `beat_scheduler`
     setting, or a class as `module:Class`, like `celery beat --scheduler`. A list runs several side by
-    side. In every case, only one instance of each is active at a time."""
+    side. In every case, only one instance of each is active at a time. A new cluster follows the app by
+    default."""
 
     schedule_from_tasks: bool = False
     """Allow tasks and hooks to [save, read and delete RedBeat
@@ -269,7 +271,7 @@ class Settings(Model):
     priority_order: Literal["amqp", "redis"] = "amqp"
     """Which task priority runs first: with `amqp` the highest number, and with `redis` 0,
     [as on a Redis broker](../howto/migrate.md#keep-the-order-of-priorities). After a change, export the
-    producers and external nodes again."""
+    producers and external nodes again. A new cluster follows the app by default."""
 
     force_acks_late: bool = False
     """Override `acks_late=False` and `reject_on_worker_lost=False` on tasks, so that every task runs again

@@ -15,7 +15,7 @@ from clusterkit.ops.build import plain_folder, release, wheelhouse
 from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import app_report, app_settings, routes
+from clusterkit.ops.config import app_report, app_settings
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.operations.deploy import prepare, trial
@@ -84,7 +84,9 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         built = build_here(cluster, progress.doing)
         progress.start(_IMPORT)
         try:
-            manifest = import_here(cluster, environment, built)
+            cluster, manifest = app_settings.imported(
+                cluster, lambda tried: import_here(tried, environment, built), lambda _: None
+            )
         except ReleaseError:
             progress.notify(*built.notes)  # a file that was left out may be the cause
             raise
@@ -92,8 +94,7 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         manifest["dotenv_only"] = dotenv_only(cluster, environment)
         manifest.update(left_in_compose(cluster, environment))
         releases = _here(cluster).state_dir / "releases"
-        cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
-        if static or app_report.of(cluster, {"": manifest}).errors:
+        if static or app_report.of(cluster, {"": manifest}, Record.load(cluster)).errors:
             outcome = trial.Trial(untried=["starting the worker nodes, the scheduler and the producers"])
         else:
             app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)

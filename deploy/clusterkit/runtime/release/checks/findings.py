@@ -19,7 +19,7 @@ Cluster: TypeAlias = Any
 #: An error stops a deployment. A warning needs a decision. An info describes a difference from Celery.
 Severity: TypeAlias = Literal["error", "warning", "info"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("error", "warning", "info")
-Check: TypeAlias = "Callable[[Cluster, Manifest], Iterable[str | Fix]]"
+Check: TypeAlias = "Callable[[Cluster, Manifest], Iterable[str | Fix | Harm]]"
 
 
 @dataclass(frozen=True)
@@ -27,6 +27,18 @@ class Fix:
     """A fix with the app's own values. A rule may yield one, to replace its general fix."""
 
     text: str
+
+
+@dataclass(frozen=True)
+class Harm:
+    """Yielded by a warning's rule that has evidence of a wrong result or a loss.
+
+    The warning is then an error, unless the cluster already runs with it. If the inventory line
+    ``key: value`` follows the app's choice, a cluster's first deployment takes that line instead.
+    """
+
+    key: str = ""
+    value: str = ""
 
 
 @dataclass(frozen=True)
@@ -39,6 +51,7 @@ class Finding:
     subjects: tuple[str, ...]
     """One line for each task or setting concerned."""
     fix: str
+    harm: Harm | None = None
 
 
 @dataclass(frozen=True)
@@ -60,7 +73,8 @@ class Rule:
         found = list(self.check(cluster, manifest))
         subjects = tuple(dict.fromkeys(subject for subject in found if isinstance(subject, str)))
         fix = next((subject.text for subject in found if isinstance(subject, Fix)), self.fix)
-        return Finding(self.id, self.severity, self.title, subjects, fix) if subjects else None
+        harm = next((subject for subject in found if isinstance(subject, Harm)), None)
+        return Finding(self.id, self.severity, self.title, subjects, fix, harm) if subjects else None
 
 
 #: Every rule by its id. Importing the package `rules` fills it.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.release.checks import rules
@@ -43,19 +43,28 @@ class Report:
     known: frozenset[str] | None = None
 
     @classmethod
-    def of(cls, cluster: Cluster, *manifests: Manifest, known: Collection[str] | None = None) -> Self:
-        """Apply every rule to the app. Each of the ``manifests`` describes it on one host."""
+    def of(
+        cls,
+        cluster: Cluster,
+        *manifests: Manifest,
+        known: Collection[str] | None = None,
+        is_first: bool = False,
+    ) -> Self:
+        """Apply every rule to the app. Each of the ``manifests`` describes it on one host.
+
+        ``is_first`` marks a cluster that has never been deployed.
+        """
         merged: dict[str, Finding] = {}
         for found in (finding for manifest in manifests for finding in rules.findings(cluster, manifest)):
             first = merged.get(found.id, found)
             subjects = tuple(dict.fromkeys((*first.subjects, *found.subjects)))
             merged[found.id] = replace(first, subjects=subjects)
-        for name in _ERRORS_IF_NEW & merged.keys():
-            finding = merged[name]
-            if known is not None and not any(_mark(finding, line) in known for line in finding.subjects):
+        for name, finding in merged.items():
+            is_new = known is not None and _marks(finding).isdisjoint(known)
+            if (finding.harm and (is_first or is_new)) or (name in _ERRORS_IF_NEW and is_new):
                 merged[name] = replace(finding, severity="error")
         return cls(
-            tuple(merged[rule.id] for rule in rules.every() if rule.id in merged),
+            tuple(sorted(merged.values(), key=lambda found: (SEVERITIES.index(found.severity), found.id))),
             frozenset(name for name in cluster.accepted_findings if name in RULES and RULES[name].acceptable),
             None if known is None else frozenset(known),
         )
@@ -90,7 +99,7 @@ class Report:
 
     def marks(self) -> list[str]:
         """Return a digest of each subject of each finding, for a deployment to record."""
-        return sorted({_mark(finding, line) for finding in self.findings for line in finding.subjects})
+        return sorted({mark for finding in self.findings for mark in _marks(finding)})
 
     def text(self, *, everything: bool = False) -> str:
         """Return the open findings, and what is new in the accepted ones. ``everything`` omits nothing."""
@@ -132,7 +141,8 @@ class Report:
         """Return every finding, with whether it is accepted and which of its subjects are new."""
         new = {finding.id: finding.subjects for finding in self.new}
         return [
-            asdict(finding) | {"accepted": finding.id in self.accepted, "new": new.get(finding.id, ())}
+            {key: value for key, value in vars(finding).items() if key != "harm"}
+            | {"accepted": finding.id in self.accepted, "new": new.get(finding.id, ())}
             for finding in self.findings
         ]
 
@@ -143,6 +153,11 @@ def _cut(finding: Finding) -> Finding:
     if finding.severity != "warning" or len(rest) < _SHORT:
         return finding
     return replace(finding, subjects=(first, f"and {len(rest)} more {RULES[finding.id].plural}"))
+
+
+def _marks(finding: Finding) -> set[str]:
+    """Return the subjects' marks. A `Harm` has its own too, so that a renamed task does not make it new."""
+    return {_mark(finding, line) for line in (*finding.subjects, *([""] if finding.harm else ()))}
 
 
 def _mark(finding: Finding, subject: str) -> str:

@@ -41,6 +41,16 @@ def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -
     )
 
 
+def is_omitted(cluster: Cluster, key: str) -> bool:
+    """Return whether the inventory leaves the top-level ``key`` to the app. An external node cannot tell."""
+    return key in cluster.omitted.get("", {})
+
+
+def is_chosen(cluster: Cluster, key: str) -> bool:
+    """Return whether the inventory is known to set the top-level ``key``."""
+    return bool(cluster.omitted) and not is_omitted(cluster, key)
+
+
 def default_queue(cluster: Cluster, manifest: Manifest) -> str:
     """Return the default queue: the app's, if the inventory leaves that choice to the app."""
     from_app = cluster.derivation and cluster.derivation.includes_default

@@ -37,7 +37,9 @@ def manifest_of(tasks: dict[str, dict[str, Any]] | None = None, **settings: Any)
 
 
 def found(manifest: Any, **keys: Any) -> dict[str, tuple[str, ...]]:
-    cluster = SimpleNamespace(**{"priority_order": "amqp", "force_acks_late": False, "stock": False} | keys)
+    cluster = SimpleNamespace(
+        **{"priority_order": "amqp", "force_acks_late": False, "stock": False, "omitted": {}} | keys
+    )
     own = (rule for rule in RULES.values() if rule.check.__module__ == delivery.__name__)
     return {finding.id: finding.subjects for rule in own if (finding := rule.apply(cluster, manifest))}
 
@@ -59,7 +61,7 @@ def test_asks_an_app_from_redis_for_the_key_only_if_it_uses_priorities() -> None
 
 def test_says_which_levels_merge_before_the_key_is_set() -> None:
     manifest = manifest_of(broker_url="redis://old", task_default_priority=5)
-    finding = RULES["priority-order"].apply(SimpleNamespace(priority_order="amqp"), manifest)
+    finding = RULES["priority-order"].apply(SimpleNamespace(priority_order="amqp", omitted={}), manifest)
     assert finding
     assert "no task overtakes the default, 5" in finding.fix
 

@@ -69,9 +69,7 @@ def of(modules: Iterable[str]) -> Source:
             called = _dotted(node)
             shown = ".".join(called.split(".")[-2:]) + ("()" if isinstance(node, ast.Call) else "")
             for kind in _kinds(node, called, in_task=in_task):
-                key = "inspect_in_task" if in_task and kind == "inspect" else kind
-                if kind == "redis" and _follows_broker_test(node.lineno, nodes):
-                    key = "redis_branch"
+                key = _in_context(kind, node.lineno, nodes, in_task=in_task)
                 calls.setdefault(key, []).append(f"{place}: {shown}")
             for keyword in node.keywords if isinstance(node, ast.Call) and _SENDS.search(called) else ():
                 if keyword.arg == "queue" and (queue := _constant(keyword.value, path)):
@@ -120,6 +118,17 @@ def _priority_lines(nodes: list[ast.AST]) -> list[int]:
     return sorted(send.lineno for send in sends if any(option.arg == "priority" for option in send.keywords))
 
 
+def _in_context(kind: str, line: int, nodes: list[ast.AST], *, in_task: bool) -> str:
+    """Return the ``kind`` of the call in ``line``, or a narrower kind if the code around it matters."""
+    if kind == "inspect" and in_task:
+        return "inspect_in_task"
+    if kind == "redis" and _follows_broker_test(line, nodes):
+        return "redis_branch"
+    if kind == "entry" and _receives_beat_init(line, nodes):
+        return "entry_at_beat_init"
+    return kind
+
+
 def _follows_broker_test(line: int, nodes: list[ast.AST]) -> bool:
     """Return whether the function around ``line`` has tested the kind of its broker before that line."""
     return any(
@@ -128,6 +137,21 @@ def _follows_broker_test(line: int, nodes: list[ast.AST]) -> bool:
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
         and function.lineno <= line <= (function.end_lineno or 0)
         for branch in ast.walk(function)
+    )
+
+
+def _receives_beat_init(line: int, nodes: list[ast.AST]) -> bool:
+    """Return whether the function around ``line`` is connected to the signal `beat_init` in its file."""
+
+    def connects(node: ast.expr) -> bool:
+        return _dotted(node).endswith("beat_init.connect")
+
+    calls = (node for node in nodes if isinstance(node, ast.Call) and connects(node))
+    connected = {_dotted(receiver) for call in calls for receiver in call.args[:1]}
+    return any(
+        function.name in connected or any(map(connects, function.decorator_list))
+        for function in nodes
+        if isinstance(function, ast.FunctionDef) and function.lineno <= line <= (function.end_lineno or 0)
     )
 
 

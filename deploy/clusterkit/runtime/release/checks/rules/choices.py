@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.runtime.core.config.app_choices import GUIDE
+from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
 if TYPE_CHECKING:
@@ -88,14 +89,16 @@ def own_json_decoder(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
 @rule(
     "error",
-    "the inventory has `result_backend: app`, but the app has no usable result backend",
+    "the cluster has `result_backend: app`, but the app has no usable result backend",
     fix="remove `result_backend: app`, or give the app a result_backend such as Redis or a database",
 )
-def unusable_result_backend(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+def unusable_result_backend(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """`rpc://` is not supported, because it needs a queue for each caller."""
     own = manifest.get("choices", {}).get("result_backend")
     if cluster.result_backend == "app" and own in {"", "disabled", "rpc"}:
         yield f"result_backend is {'rpc' if own == 'rpc' else 'not set'}"
+        if review.is_omitted(cluster, "result_backend"):  # the first deployment has followed the app
+            yield Fix("set `result_backend: cluster` in the inventory, or restore the app's result_backend")
 
 
 @rule(

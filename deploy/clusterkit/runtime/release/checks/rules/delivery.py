@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.priority_order import LAST, STEPS, for_rabbitmq, number
 from clusterkit.runtime.core.config import capabilities
-from clusterkit.runtime.release.checks.findings import Fix, rule
+from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.release.checks.findings import Fix, Harm, rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,10 +25,20 @@ _SHARES: Final = (
 _BROKERS: Final = {"4.3": "4.3", "4.0 to 4.2": "4.0", "3": "3.0"}
 
 
-def _comes_from_redis(manifest: Manifest) -> bool:
+def _names_redis(manifest: Manifest) -> bool:
     is_redis = manifest.get("broker") in {"redis", "rediss", "sentinel", "redis+socket"}
+    return bool(is_redis or manifest.get("redis_order"))
+
+
+def _comes_from_redis(manifest: Manifest) -> bool:
     may_be_redis = manifest.get("has_cluster_url") and not _amqp_levels(manifest)
-    return bool(is_redis or may_be_redis or manifest.get("redis_order"))
+    return bool(may_be_redis or _names_redis(manifest))
+
+
+def _has_amqp_order(manifest: Manifest) -> bool:
+    """Return whether the app shows a sign of RabbitMQ's order, whatever broker its settings name here."""
+    has_levels = manifest.get("settings", {}).get("task_queue_max_priority")
+    return bool(has_levels or "django_tasks_celery" in manifest.get("add_ons", ()))
 
 
 def _amqp_levels(manifest: Manifest) -> int:
@@ -69,16 +80,24 @@ def order_on(version: str, manifest: Manifest) -> str:
     "priorities would run in reverse order",
     fix="set `priority_order: redis` in the inventory",
 )
-def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix | Harm]:
     """The app's own broker is Redis, so its urgent tasks would run last.
 
     The check finds priorities in settings, task options, routes, the schedule and calls with `priority=`.
     It cannot see those of other programs or in a database.
+
+    If the app's settings name Redis, a new cluster follows the app, and otherwise this is an error, unless
+    the deployed release has it too. If the app has the cluster's URL, its former broker is unknown.
     """
     if _comes_from_redis(manifest) and cluster.priority_order != "redis":
+        if review.is_chosen(cluster, "priority_order"):
+            return
         yield from _priority_uses(manifest)
+        is_certain = _names_redis(manifest) and not _has_amqp_order(manifest)
+        if is_certain and review.is_omitted(cluster, "priority_order"):
+            yield Harm() if manifest.get("degraded") else Harm("priority_order", "redis")
         merged = order_on("4.0", manifest).replace(_SHARES, "")
-        yield Fix(f"set `priority_order: redis`; even so, before RabbitMQ 4.3, {merged}")
+        yield Fix(f"set `priority_order: redis` or `priority_order: amqp`; before RabbitMQ 4.3, {merged}")
     elif cluster.priority_order == "redis" and _amqp_levels(manifest) and not _comes_from_redis(manifest):
         yield "the app sets task_queue_max_priority, so its numbers are RabbitMQ's already"
         yield Fix("remove `priority_order: redis`")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.runtime.release.checks.findings import Fix, rule
+from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.release.checks.findings import Fix, Harm, rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,15 +19,16 @@ if TYPE_CHECKING:
     "the app's scheduler class does not load beat_schedule, so these entries would never be sent",
     fix="add `cluster` to the inventory's `beat_scheduler`",
 )
-def ignored_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+def ignored_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix | Harm]:
     """The class replaces `setup_schedule`, and its code does not mention `beat_schedule`.
 
     Such an app usually runs `celery beat` twice. A list in `beat_scheduler` [does the
-    same](../howto/app-settings.md#beat-scheduler).
+    same](../howto/app-settings.md#beat-scheduler). This is an error, unless the deployed release has it too.
     """
     schedulers = manifest.get("schedulers", [])
     if schedulers and all(scheduler["ignores_entries"] for scheduler in schedulers):
         yield from schedulers[0]["entries"]
+        yield Harm()
         yield Fix(
             f"set `beat_scheduler: [cluster, {', '.join(scheduler['name'] for scheduler in schedulers)}]`"
             " in the inventory"
@@ -95,16 +97,23 @@ def redbeat_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     "an entry that the app saves with RedBeat would never be sent",
     fix="set `beat_scheduler: redbeat:RedBeatScheduler` in the inventory",
 )
-def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
     """Only RedBeat reads those entries.
 
-    If django-celery-beat is installed, `beat_scheduler: cluster` runs that scheduler instead.
+    If django-celery-beat is installed, `beat_scheduler: cluster` runs that scheduler instead. If the app's
+    own `beat_scheduler` is RedBeat, a new cluster follows the app, and otherwise this is an error, unless the
+    deployed release has it too.
     """
     schedulers = manifest.get("schedulers", [])
+    is_own = manifest.get("own_settings", {}).get("beat_scheduler", "").startswith("redbeat")
+    if is_own and cluster.app_scheduler == "app":  # the manifest may describe the scheduler before that
+        return
     if (_may_save(cluster) or _use_of_redbeat(manifest)) and not any(
         scheduler["is_redbeat"] for scheduler in schedulers
     ):
         yield from (f"the scheduler {scheduler['name']} is not RedBeat" for scheduler in schedulers)
+        if is_own and review.is_omitted(cluster, "beat_scheduler"):
+            yield Harm("beat_scheduler", "app")
 
 
 @rule(
@@ -112,13 +121,15 @@ def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     "RedBeat entries that are saved during the import go to the old Redis, and are never sent",
     fix="put the entries in beat_schedule, or save them in a hook",
 )
-def redbeat_at_import(_: Cluster, manifest: Manifest) -> Iterator[str]:
+def redbeat_at_import(_: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
     """The app is connected to the cluster after its module is imported.
 
-    Until then, RedBeat uses the app's own `redbeat_redis_url` or broker.
+    Until then, RedBeat uses the app's own `redbeat_redis_url` or broker. This is an error, unless the
+    deployed release has it too.
     """
     if manifest.get("early_redbeat"):
         yield "the app connects to RedBeat's Redis while it is imported"
+        yield Harm()
 
 
 @rule(
@@ -126,9 +137,13 @@ def redbeat_at_import(_: Cluster, manifest: Manifest) -> Iterator[str]:
     "an entry that the app adds to the running scheduler would never be sent",
     fix="put the entry in beat_schedule, or call app.add_periodic_task() in an on_after_finalize receiver",
 )
-def added_entries(_: Cluster, manifest: Manifest) -> Iterator[str]:
+def added_entries(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
     """`scheduler.add()`, as in a receiver of `beat_init`, changes only the schedule in the process's memory.
 
-    The cluster's scheduler loads its schedule from storage, so that a standby can take over.
+    The cluster's scheduler loads its schedule from storage, so that a standby can take over. With that
+    scheduler, a call in a receiver of `beat_init` is an error, unless the deployed release has it too.
     """
-    yield from manifest.get("source", {}).get("calls", {}).get("entry", ())
+    calls = manifest.get("source", {}).get("calls", {})
+    yield from (*calls.get("entry_at_beat_init", ()), *calls.get("entry", ()))
+    if calls.get("entry_at_beat_init") and not cluster.app_scheduler:
+        yield Harm()

@@ -8,7 +8,7 @@ from clusterkit.runtime.core.config.app_choices import GUIDE, schedulers
 from clusterkit.runtime.core.config.celery_settings import MAPPED, OF_BACKEND, OVERRIDES, REPLACED
 from clusterkit.runtime.core.config.profiles import PROFILES, Name
 from clusterkit.runtime.release.checks import review
-from clusterkit.runtime.release.checks.findings import rule
+from clusterkit.runtime.release.checks.findings import Harm, rule
 from clusterkit.runtime.release.checks.review import PREFORK_KEYS
 
 if TYPE_CHECKING:
@@ -28,6 +28,8 @@ _ORDINARY: Final = {
     "result_backend": ("redis", "sentinel", "rpc", "disabled"),
     "beat_scheduler": ("celery.beat",),
 }
+#: The starts of the result backends that may be private to one host or process, and so are no safe default.
+_LOCAL_BACKENDS: Final = ("db+sqlite", "file", "cache", "django-cache")
 #: Every app sets these, so they come last.
 _CONNECTION: Final = ("broker_", "redis_", "result_backend", "redbeat_redis_")
 _INVENTORY: Final = "the inventory has precedence"
@@ -45,11 +47,18 @@ def _overrides(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
     }
 
 
-def _needs_decision(manifest: Manifest, name: str) -> bool:
+def is_followed(name: str, value: str) -> bool:
+    """Return whether a new cluster uses ``value``, the app's `result_backend` or `beat_scheduler`."""
+    local = _LOCAL_BACKENDS if name == "result_backend" else ()
+    return bool(value) and not value.replace(":", ".").startswith((*_ORDINARY[name], *_EQUIVALENT, *local))
+
+
+def _needs_decision(cluster: Cluster, manifest: Manifest, name: str) -> bool:
     value = manifest.get("own_settings", {}).get(name)
     if name == "result_expires":
         return bool(value) and not manifest.get("defaults", {}).get(name)
-    return bool(value and name in _ORDINARY and not value.startswith(_ORDINARY[name]))
+    is_own = value and name in _ORDINARY and not value.startswith(_ORDINARY[name])
+    return bool(is_own and not review.is_chosen(cluster, name))
 
 
 @rule(
@@ -61,46 +70,62 @@ def overridden_settings(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """The app's value applies unless it breaks a guarantee. [Celery settings](celery-settings.md) has all."""
     overrides = _overrides(cluster, manifest)
     for name in sorted(overrides, key=lambda name: name.startswith(_CONNECTION)):
-        if not _needs_decision(manifest, name):
+        if not _needs_decision(cluster, manifest, name):
             yield overrides[name]
 
 
 @rule(
     "warning",
     "results go to the cluster's result store, so the app's own backend stays empty",
-    fix=f"if the app reads that backend itself, such as its tables, set `result_backend: app` ({GUIDE})",
+    fix=f"set `result_backend: app` or `result_backend: cluster` in the inventory ({GUIDE})",
 )
-def replaced_result_backend(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """`AsyncResult` works with either backend, but Django's admin pages for `django-db`, for one, do not."""
-    if _needs_decision(manifest, "result_backend") and (
+def replaced_result_backend(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
+    """`AsyncResult` works with either backend, but Django's admin pages for `django-db`, for one, do not.
+
+    A new cluster follows the app, unless its backend is a file or a cache, which hosts may not share.
+    Otherwise this is an error, unless the deployed release has it too.
+    """
+    if _needs_decision(cluster, manifest, "result_backend") and (
         line := _overrides(cluster, manifest).get("result_backend")
     ):
         yield line.partition(" (")[0]
+        if review.is_omitted(cluster, "result_backend"):
+            is_shared = is_followed("result_backend", manifest["own_settings"]["result_backend"])
+            yield Harm("result_backend", "app") if is_shared else Harm()
 
 
 @rule(
     "warning",
     "the app keeps its results forever, but the cluster deletes them",
-    fix="set `result_expires` in the inventory to the seconds for which the app needs a result",
+    fix="set `result_expires: 2592000` in the inventory for 30 days, or as many seconds as the app needs",
 )
-def results_expire(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """An expired result reads as PENDING. Results must expire, because a full store stops every queue."""
-    is_undecided = "result_expires" in cluster.omitted.get("", {})
-    if is_undecided and _needs_decision(manifest, "result_expires"):
+def results_expire(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
+    """An expired result reads as PENDING. Results must expire, because a full store stops every queue.
+
+    This is an error, unless the deployed release has it too. With `result_backend: app`, nothing expires.
+    """
+    is_undecided = review.is_omitted(cluster, "result_expires") and cluster.result_backend == "cluster"
+    if is_undecided and _needs_decision(cluster, manifest, "result_expires"):
         yield _overrides(cluster, manifest)["result_expires"].partition(" (")[0]
+        yield Harm()
 
 
 @rule(
     "warning",
     "the app's own scheduler class does not run",
-    fix=f"set `beat_scheduler: app` in the inventory ({GUIDE})",
+    fix=f"set `beat_scheduler: app` or `beat_scheduler: cluster` in the inventory ({GUIDE})",
 )
-def replaced_scheduler(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """Only `beat_schedule`, RedBeat's entries and django-celery-beat's tables are read without that class."""
-    if _needs_decision(manifest, "beat_scheduler") and (
+def replaced_scheduler(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
+    """Only `beat_schedule`, RedBeat's entries and django-celery-beat's tables are read without that class.
+
+    A new cluster follows the app. Otherwise this is an error, unless the deployed release has it too.
+    """
+    if _needs_decision(cluster, manifest, "beat_scheduler") and (
         line := _overrides(cluster, manifest).get("beat_scheduler")
     ):
         yield line.partition(" (")[0]
+        if review.is_omitted(cluster, "beat_scheduler"):
+            yield Harm("beat_scheduler", "app")
 
 
 @rule(

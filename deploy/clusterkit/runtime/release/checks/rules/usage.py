@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.core.config.url_variables import BROKER
 from clusterkit.runtime.release.checks import review
-from clusterkit.runtime.release.checks.findings import Fix, rule
+from clusterkit.runtime.release.checks.findings import Fix, Harm, rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -140,13 +140,18 @@ def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fi
     fix="use a database server, or a path outside the app that the inventory's `writable` lists; for a"
     " relative path, set `working_directory: state`",
 )
-def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str]:
+def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
     """Tasks would not see your web process's data. Locally, the next release replaces the data.
 
     The check reads Django's `DATABASES`, `MEDIA_ROOT` and the log files in `LOGGING`. For any app,
     `clusterkit check` also lists the files that were written while the app started.
+
+    A database is an error, unless the deployed release has it too. Accept it if no task uses the database.
     """
-    yield from manifest.get("source", {}).get("data", ())
+    data = manifest.get("source", {}).get("data", ())
+    yield from data
+    if any(setting.startswith("DATABASES") for setting in data):
+        yield Harm()
     if written := manifest.get("written"):
         yield f"written at start-up: {textwrap.shorten(', '.join(written), 400)}"
 
