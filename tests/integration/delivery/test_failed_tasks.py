@@ -328,7 +328,7 @@ def test_malformed_dead_letters_do_not_stop_a_replay(cluster: LocalCluster, app:
 
 
 @pytest.mark.parametrize("limit", [{"max-length": 3}, {"max-length-bytes": 3_500}], ids=["length", "bytes"])
-def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
+def test_the_status_and_a_metric_show_that_the_queue_of_failures_is_full(
     cluster: LocalCluster, gate: str, limit: dict[str, int]
 ) -> None:
     model = cluster.model
@@ -352,15 +352,8 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
         broker.add_definitions({"policies": [policy | {"definition": policy["definition"] | limit}]})
         try:
             publisher = transport.Publisher(connection, model)
-
-            def overflow() -> bool:  # the queue applies the policy asynchronously
-                for _ in range(5):
-                    publisher.publish(
-                        transport.Message(b"x" * 1_000, {}, {FAILURE: failure.to_header()}), FAILED
-                    )
-                return cluster.waiting(FAILED) == 3
-
-            eventually(overflow, what="the oldest failures are dropped")
+            for _ in range(3):
+                publisher.publish(transport.Message(b"x" * 1_000, {}, {FAILURE: failure.to_header()}), FAILED)
             eventually(is_reported, what="the full queue is reported", every=1)
         finally:
             broker.add_definitions({"policies": [policy]})

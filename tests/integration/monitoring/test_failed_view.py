@@ -220,19 +220,23 @@ def test_drops_a_selection_and_a_group(page: Page, failing: Failing) -> None:
     assert [letter.id for letter in failing.kept()] == [other.id]
 
 
-def test_retries_and_drops_a_dead_letter(page: Page, failing: Failing) -> None:
+def test_keeps_an_unknown_task_on_a_retry_and_drops_it(page: Page, failing: Failing) -> None:
     task_id = failing.app.send_task("no.such.task", [failing.mark], queue="default").id
-    for attempts, verb in enumerate(("Retry", "Drop"), 1):
+    outcomes = {
+        "Retry": "1 kept and not retried: the deployed release has no task",
+        "Drop": "Dropped 1 of 1.",
+    }
+    for verb, outcome in outcomes.items():
         shown = page.get_by_text("dead-lettered", exact=True)
         eventually(
-            lambda: page.goto(f"/task/{task_id}") and shown.count() == attempts,  # noqa: B023
+            lambda: page.goto(f"/task/{task_id}") and shown.count() == 1,  # noqa: B023
             what="it is a dead letter",
             every=0.5,
         )
         assert "no.such.task" in page.request.get(f"/{alerts.LINKS['ClusterkitDeadLetters']}").text()
         page.get_by_role("button", name=verb).click()
         browser.confirm(page, verb)
-        page.get_by_text(re.compile(rf"Finished\. {verb[:4]}\w+ 1 of 1\.")).wait_for()
+        page.get_by_text(outcome).wait_for()
     assert not dead_letters.count(failing.cluster.model)
 
 

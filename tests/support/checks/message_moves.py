@@ -233,7 +233,8 @@ class Commands(Mover):
 
     def job(self, *ids: str, is_retry: bool, sent: float | None = None) -> Job:
         """Carry out a job of the Tasks page on the dead letters with ``ids``, and raise its error."""
-        app, job = _app(self.faults, "retry"), Job(is_retry, dict.fromkeys(ids, Kept(sent, is_dead=True)))
+        app = _app(self.faults, "retry")
+        job = Job(is_retry, dict.fromkeys(ids, Kept(sent, is_dead=True)), self.model.state_dir)
         job.run(app, app.conf.clusterkit_cluster_file, lambda _: None)
         if job.error:
             raise job.error

@@ -104,6 +104,7 @@ class LiveCluster(LocalCluster):
         model, (host,) = app.cluster, app.cluster.hosts
         with session.store(model) as store:
             metrics.expect(model, store)
+        session.note_tasks(model)
         for entries in (
             worker.entries(app, {host: os.cpu_count() or 1}),
             scheduler.entries(app),

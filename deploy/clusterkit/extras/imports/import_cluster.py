@@ -27,7 +27,7 @@ from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.ops.state.records import releases
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import NODE, ClusterFile
-from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
@@ -188,10 +188,12 @@ def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Ite
     target = session.monitor(new).queues().get(FAILED)
     if target is None:
         yield f"it lacks the queue {FAILED} for the failed tasks; run {new.command('cluster up')}"
-    elif (total := source.messages + target.messages) > new.failed_max_length:
+        return
+    total = source.messages + target.messages
+    if 0 < (limit := capacity(target.settings, total, source.size + target.size)) < total:
         yield (
-            f"it would have {total:,} failed tasks, but keeps only {new.failed_max_length:,}; raise its"
-            f" `failed_max_length`, or drop some with {old.command('failed drop')}"
+            f"it would have {total:,} failed tasks, but keeps only {limit:,}; raise its `failed_max_length`"
+            f" or `failed_max_mib`, or drop some with {old.command('failed drop')}"
         )
 
 

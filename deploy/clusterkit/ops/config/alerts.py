@@ -238,7 +238,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
         f"clusterkit_failed_tasks_kept >= {failure_record.NEARLY_FULL} * clusterkit_failed_tasks_capacity",
         "1m",
         "the queue of failed tasks is full or nearly full",
-        "{{ $value | humanize }} failed tasks are kept. At the limit, each new one drops the oldest.",
+        "{{ $value | humanize }} failed tasks are kept. At the limit, new ones become dead letters.",
         cluster.command("failed list"),
     )
 

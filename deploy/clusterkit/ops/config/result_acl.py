@@ -117,7 +117,7 @@ _ROLES: Final = (
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush +lrange)"
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"
-        f" (~{schedule_keys.REQUESTS} +sadd +srem +expire)"
+        f" (~{schedule_keys.REQUESTS} +sadd +srem +expire) (~{_REVOKED} +zmscore) (~{store_keys.TASKS} +get)"
         f" (~{schedule_keys.ANSWER}* {_TIMETABLE} +get +exists)",
         _FIND_MASTER,
     ),

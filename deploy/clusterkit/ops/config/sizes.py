@@ -30,6 +30,12 @@ _MAX_DISK_RESERVE: Final = 2048
 #: Valkey's default for a replica's output buffer.
 _MIN_REPLICA_BUFFER: Final = 256
 _MIN_PROMETHEUS_DISK: Final = 2048
+#: The least space for the bodies of failed tasks, and that on a disk of unknown size.
+_MIN_FAILED_SIZE: Final = 1024
+#: RabbitMQ counts only bodies. Headers and tracebacks get as much space again, at 8 KiB for each task.
+_FAILED_PER_MIB: Final = 128
+#: A command holds all the messages of the queue while it reads them, which takes the broker's memory.
+_MAX_FAILED_LENGTH: Final = 1_000_000
 
 
 def memory_of(hosts: Mapping[str, HostFacts]) -> dict[str, int]:
@@ -57,6 +63,14 @@ def broker_disk_reserve(cluster: Cluster, disk: int) -> int:
     if not cluster.on_hosts:  # a developer's disk is often large and nearly full
         return _MIN_DISK_RESERVE
     return min(max(_rounded(disk) // 64, _MIN_DISK_RESERVE), _MAX_DISK_RESERVE)
+
+
+def failed_tasks(cluster: Cluster, disks: Mapping[str, int]) -> tuple[int, int]:
+    """Return how many failed tasks the brokers keep, and the size of their bodies. ``disks`` is by host."""
+    smallest = min(filter(None, map(disks.get, cluster.group("brokers"))), default=0)
+    size = max(_rounded(smallest) // 8, _MIN_FAILED_SIZE)
+    length = min(size * _FAILED_PER_MIB, _MAX_FAILED_LENGTH)
+    return cluster.failed_max_length or length, cluster.failed_max_mib or size
 
 
 def prometheus_disk(cluster: Cluster, disk: int) -> int:

@@ -15,6 +15,7 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.config import sizes
 from clusterkit.ops.config.servers import Servers
 from clusterkit.runtime.contract import app_queues, inspection, notices
 from clusterkit.runtime.contract.cluster_file import NODE
@@ -24,7 +25,7 @@ from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, DUE_EXCHANGE, 
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS, UNLIMITED_DELIVERIES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from clusterkit.ops.inventory.model import Cluster, Producer, WorkerNode
     from clusterkit.ops.state.credentials.secrets import Secrets
@@ -240,11 +241,11 @@ def _names(*patterns: str) -> str:
     return f"^({'|'.join(patterns)})$"
 
 
-def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
+def definitions(cluster: Cluster, secrets: Secrets, disks: Mapping[str, int] | None = None) -> dict[str, Any]:
     """Return the definitions document for `rabbitmqctl import_definitions` or the HTTP API.
 
     The document is deterministic and importing it is idempotent. An import never deletes anything, such as
-    the `guest` user or a queue that was removed from the inventory.
+    the `guest` user or a queue that was removed from the inventory. For ``disks``, see `declared`.
     """
     servers = Servers(cluster, secrets)
     vhost = servers.vhost
@@ -270,12 +271,18 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
             for user, definition in users.items()
             for exchange, keys in definition.routing_keys.items()
         ],
-        **declared(cluster, vhost),
+        **declared(cluster, vhost, disks),
     }
 
 
-def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any]]]:
-    """Return the cluster's exchanges, queues, bindings and policies in RabbitMQ's definitions format."""
+def declared(
+    cluster: Cluster, vhost: str = "/", disks: Mapping[str, int] | None = None
+) -> dict[str, list[dict[str, Any]]]:
+    """Return the cluster's exchanges, queues, bindings and policies in RabbitMQ's definitions format.
+
+    ``disks`` has the MiB of each inspected host's disk, which the limits of the failed tasks follow.
+    """
+    failed_length, failed_mib = sizes.failed_tasks(cluster, disks or {})
     sections = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
@@ -328,9 +335,9 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
                 {
                     "delivery-limit": UNLIMITED_DELIVERIES,
                     "message-ttl": cluster.failed_max_days * 86_400_000,
-                    "max-length": cluster.failed_max_length,
-                    "max-length-bytes": cluster.failed_max_mib * 2**20,
-                    "overflow": "drop-head",
+                    "max-length": failed_length,
+                    "max-length-bytes": failed_mib * sizes.MIB,
+                    "overflow": "reject-publish",  # the worker then dead-letters the task
                 },
             ),
             # Not a binding: a stock worker binds the task exchange too, and a task would take both routes.

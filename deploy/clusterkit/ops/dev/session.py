@@ -23,6 +23,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.remote import session
 from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
@@ -226,6 +227,7 @@ class _Session:
     def _announce(self, tasks: dict[str, str | None]) -> None:
         if tasks != self._tasks:
             self._keys.write_cluster_files(self._cluster, tasks)
+            session.note_tasks(self._cluster)
             self._tasks = tasks
 
     def _launch(self, service: Service) -> Process:

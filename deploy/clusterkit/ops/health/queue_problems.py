@@ -52,6 +52,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     cluster, queues, declared = facts.cluster, facts.queues, facts.declared
     wanted = fitted(topology.declared(cluster), facts.version)
     _accept_longer_timeouts(wanted, declared)
+    _accept_larger_defaults(cluster, wanted, declared)
     yield from _missing(wanted, cluster, queues, declared)
     yield from _without_revokes(cluster, queues, declared["bindings"])
     yield from _classic(cluster, queues)
@@ -120,6 +121,16 @@ def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
     for policy in wanted["policies"]:
         if needed := policy["definition"].get("consumer-timeout"):
             policy["definition"]["consumer-timeout"] = max(needed, policies.get(policy["name"], 0))
+
+
+def _accept_larger_defaults(cluster: Cluster, wanted: Declared, declared: Declared) -> None:
+    """Raise the default limits of the failed tasks to the broker's. Only a deployment knows the disks."""
+    chosen = {"max-length": cluster.failed_max_length, "max-length-bytes": cluster.failed_max_mib}
+    least, actual = (
+        next((policy["definition"] for policy in side["policies"] if policy["name"] == FAILED), {})
+        for side in (wanted, declared)
+    )
+    least.update({key: max(least[key], actual.get(key, 0)) for key in chosen if not chosen[key]})
 
 
 def _missing(
@@ -199,14 +210,19 @@ def _advice(cluster: Cluster, problem: health.Problem) -> str:
     if problem.name == DEAD_LETTERS:
         return f"inspect them with `{cluster.command('failed list --dead')}`, then retry or drop them"
     if problem.name == FAILED:
-        setting = "failed_max_length" if problem.rule == "full" else "failed_max_mib"
-        return (
-            f"inspect them with `{cluster.command('failed list')}`, then retry or drop them,"
-            f" or raise {setting} in the inventory"
-        )
+        return failed_tasks_advice(cluster, problem)
     if problem.rule == "full":
         return f"add worker processes, or raise max_length in the inventory and run `{up(cluster)}`"
     return _consumer_advice(cluster, problem.name)
+
+
+def failed_tasks_advice(cluster: Cluster, problem: health.Problem) -> str:
+    """Return the remedy for a ``problem`` of `health.of_failed_tasks`."""
+    setting = "failed_max_length" if problem.rule == "full" else "failed_max_mib"
+    return (
+        f"inspect them with `{cluster.command('failed list')}`, then retry or drop them,"
+        f" or raise {setting} in the inventory"
+    )
 
 
 def _consumer_advice(cluster: Cluster, queue: str) -> str:

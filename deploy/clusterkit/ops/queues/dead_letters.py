@@ -6,6 +6,7 @@ Messages that stay in the queue are requeued together after the last one is read
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -14,9 +15,7 @@ from typing import TYPE_CHECKING, Final
 from redis.exceptions import RedisError
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.queues.files import Writer
 from clusterkit.ops.queues.transport import (
-    Message,
     Publisher,
     Reader,
     SoleReader,
@@ -37,6 +36,7 @@ from clusterkit.runtime.errors import (
     InterruptedByUserError,
     UnknownTaskError,
 )
+from clusterkit.runtime.monitor.queues import dump_file
 from clusterkit.runtime.monitor.queues.dead_message import (
     DEAD,
     FAILURES,
@@ -46,8 +46,9 @@ from clusterkit.runtime.monitor.queues.dead_message import (
     readable,
 )
 from clusterkit.runtime.monitor.queues.health import list_names
-from clusterkit.runtime.monitor.queues.messages import MAX_PREFETCH, check_delivery_limit
+from clusterkit.runtime.monitor.queues.messages import check_delivery_limit
 from clusterkit.runtime.monitor.queues.replay import (
+    REVOKED,
     Destination,
     Replayed,
     Report,
@@ -63,9 +64,8 @@ if TYPE_CHECKING:
     from kombu import Connection
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.queues.transport import Message
 
-#: The number of messages to write to a file before acknowledging them.
-_SYNC_EVERY: Final = 500
 _REPORT_EVERY: Final = 100
 #: The most messages that are read for the report of a release, which an operator may be waiting for.
 _QUICKLY_READ: Final = 5_000
@@ -84,21 +84,24 @@ class Survey:
 
 
 def read(
-    cluster: Cluster, selection: Selection, warn: Report, on_total: Callable[[int], None] = lambda _: None
+    cluster: Cluster,
+    selection: Selection,
+    warn: Report,
+    on_total: Callable[[int], None] = lambda _: None,
+    report: Report = lambda _: None,
 ) -> Iterator[tuple[int, DeadLetter]]:
     """Yield (queue length, dead letter) for each message that matches ``selection``, oldest first.
 
     Each dead letter includes the worker's reason for rejecting it, read from the result store. ``warn`` is
     called if the result store is unreachable. ``on_total`` gets the queue length, even if nothing matches.
+    ``report`` gets the progress.
 
     Raises:
         BadInputError: another command is reading the dead-letter queue.
     """
     with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
         on_total(reader.ready)
-        if reader.ready > MAX_PREFETCH:
-            warn(f"reading only the first {MAX_PREFETCH:,} of {reader.ready:,} {selection.source.noun}s")
-        matching = filter(selection.matches, _parsed(cluster, reader, selection))
+        matching = filter(selection.matches, _parsed(cluster, reader, selection, report))
         for dead in with_reasons(_file(cluster), matching, warn):
             yield reader.ready, dead
 
@@ -168,13 +171,20 @@ def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) 
         check_delivery_limit(broker.get, file.vhost, queue)
 
 
-def _parsed(cluster: Cluster, reader: Reader, selection: Selection) -> Iterator[DeadLetter]:
+def _parsed(
+    cluster: Cluster, reader: Reader, selection: Selection, report: Report = lambda _: None
+) -> Iterator[DeadLetter]:
     """Parse the queue's messages. Add the workers' reasons if ``selection`` depends on them."""
 
     def refuse(problem: str) -> None:
         raise ClusterUnreachableError(problem, next_step="try again later, or select by ID, task or time")
 
-    letters = map(DeadLetter.of, reader.messages(reader.ready))
+    def parse(number: int, message: Message) -> DeadLetter:
+        if number % _REPORT_EVERY == 0:
+            report(f"{number} of {reader.ready} checked")
+        return DeadLetter.of(message)
+
+    letters = itertools.starmap(parse, enumerate(reader.messages(reader.ready), 1))
     needs_reasons = selection.kind or selection.error or selection.search
     return with_reasons(_file(cluster), letters, refuse) if needs_reasons else letters
 
@@ -193,9 +203,7 @@ def survey(
     with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
         surveyed = Survey(reader.ready)
         names: set[str] = set()
-        for number, dead in enumerate(_parsed(cluster, reader, selection), 1):
-            if number % _REPORT_EVERY == 0:
-                report(f"{number} of {reader.ready} checked")
+        for dead in _parsed(cluster, reader, selection, report):
             if not selection.matches(dead):
                 continue
             if selection.names:
@@ -216,7 +224,7 @@ def replay(
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
     message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
-    skipped unless ``to`` is set.
+    skipped unless ``to`` is set. Revoked tasks are always skipped.
 
     Raises:
         BadInputError: the target queue is internal or missing.
@@ -308,7 +316,9 @@ class _AllSkippedError(UnknownTaskError):
         summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
         super().__init__(
             f"{counted(reasons.total(), source.noun)} not retried: {summary}",
-            next_step="deploy a release that has the task, or pass --to QUEUE; --force retries unknown and"
+            next_step=f"the messages are kept; clusterkit {source.command('drop')} removes them"
+            if reasons.keys() == {REVOKED}
+            else "deploy a release that has the task, or pass --to QUEUE; --force retries unknown and"
             " expired tasks anyway, and clears `expires`",
         )
         self.reasons = reasons
@@ -328,36 +338,29 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         ClusterUnreachableError: the connection was lost; the dropped messages are in the incomplete file.
         InterruptedByUserError: Ctrl-C was pressed; dropped messages are in the file; the rest stay queued.
     """
-    dropped = 0
-    written: list[Message] = []
+    file = None
     try:
         with (
             connected(cluster) as connection,
-            Writer(path, cluster.name, selection.source.queue) as file,
+            dump_file.Writer(path, cluster.name, selection.source.queue) as file,
             sole_reader(cluster, connection, selection.source.queue) as reader,
             interruptible() as interrupted,
         ):
-            for dead in _parsed(cluster, reader, selection):
-                if interrupted():
-                    break
-                if _is_selected(dead, selection, found):
-                    file.add(dead.message)
-                    written.append(dead.message)
-                    dropped += 1
-                if len(written) >= _SYNC_EVERY:
-                    _remove(reader, file, written)
-                    report(f"{dropped} of {found.matched} dropped")
-                if dropped == found.matched:
-                    break  # the operator did not confirm dropping messages that arrived after the survey
-            _remove(reader, file, written)
+            letters = itertools.takewhile(lambda _: not interrupted(), _parsed(cluster, reader, selection))
+            selected = (dead.message for dead in letters if _is_selected(dead, selection, found))
+            # The operator did not confirm dropping messages that arrived after the survey.
+            confirmed = itertools.islice(selected, found.matched)
+            for number, _ in enumerate(dump_file.drop(confirmed, reader, file), 1):
+                report(f"{number} of {found.matched} dropped")
     except (BadInputError, ClusterUnreachableError) as error:
-        if not dropped:
+        if not (file and file.count):
             raise
         raise type(error)(
-            f"{error}; the command stopped after dropping at most {dropped} messages."
+            f"{error}; the command stopped after dropping at most {file.count} messages."
             f" Every dropped message is saved in {path}; some saved messages may also still be in the queue",
             next_step=error.next_step,
         ) from error
+    dropped = file.count
     if interrupted() and dropped < found.matched:
         raise InterruptedByUserError(
             f"interrupted: dropped {dropped} of {found.matched} {selection.source.noun}s (saved in {path});"
@@ -368,20 +371,15 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
     return dropped
 
 
-def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
-    file.sync()
-    for message in written:
-        reader.remove(message)
-    written.clear()
-
-
-def show(cluster: Cluster, selection: Selection, warn: Report) -> list[DeadLetter]:
+def show(
+    cluster: Cluster, selection: Selection, warn: Report, report: Report = lambda _: None
+) -> list[DeadLetter]:
     """Return the dead letters whose task id (or content hash) is or starts with a name of ``selection``.
 
     Raises:
         BadInputError: a name matches no dead letter, or is a prefix of several different ids.
     """
-    letters = [dead for _, dead in read(cluster, selection, warn)]
+    letters = [dead for _, dead in read(cluster, selection, warn, report=report)]
     selection.check(dead.name for dead in letters)
     exact = selection.exact(dead.name for dead in letters)
     return [dead for dead in letters if dead.name in exact]

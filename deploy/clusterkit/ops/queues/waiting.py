@@ -27,7 +27,7 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.replies import CALLS_COMMAND, HeldCalls
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.core.store import rejections
-from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.util.plurals import counted
 
@@ -110,15 +110,8 @@ def kept(cluster: Cluster, queue: str) -> Counter[Call]:
     """
     counts: Counter[Call] = Counter()
     with connected(cluster) as connection, dead_letters.sole_reader(cluster, connection, queue) as reader:
-        read = 0
         for dead in map(DeadLetter.of, reader.messages(reader.ready)):
             counts.update(calls.of_message(dead.task, decoded(dead.message)))
-            read += 1
-    if read < reader.ready:
-        raise ClusterkitError(
-            f"queue {queue} holds {reader.ready:,} messages, too many to read",
-            next_step="retry or drop some of them",
-        )
     return counts
 
 

@@ -9,6 +9,7 @@ therefore import the modules that need those libraries on first use.
 from __future__ import annotations
 
 import contextlib
+import json
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +21,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX, COMMITS
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX, COMMITS, TASKS
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
@@ -112,6 +113,12 @@ def note_commit(cluster: Cluster, release_id: str, commit: str) -> None:
     if commit:
         with contextlib.suppress(ClusterkitError), store(cluster) as client:
             client.hset(COMMITS, release_id, commit)
+
+
+def note_tasks(cluster: Cluster) -> None:
+    """Store the task names of the operator's file, so that the pages skip the same retries as a command."""
+    with contextlib.suppress(ClusterkitError), store(cluster) as client:
+        client.set(TASKS, json.dumps(sorted(ClusterFile.load(cluster.operator_file).tasks)))
 
 
 def describe_task(cluster: Cluster, task_id: str) -> Description:

@@ -67,7 +67,7 @@ class Failure:
 
 
 def capacity(policy: Mapping[str, Any], messages: int, size: int) -> int:
-    """Return how many failed tasks the queue `celery.failed` holds before RabbitMQ drops the oldest.
+    """Return how many failed tasks the queue `celery.failed` holds before RabbitMQ refuses more.
 
     ``policy`` is the queue's effective policy. The queue now has ``messages`` with ``size`` bytes of bodies,
     and further messages are assumed to have the same average size. Return 0 if there is no limit.

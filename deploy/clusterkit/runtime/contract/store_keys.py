@@ -26,6 +26,8 @@ AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 VERSION: Final = "clusterkit:version"
 #: The hash of each release's Git commit and subject, by release id.
 COMMITS: Final = "clusterkit:commits"
+#: The task names of the deployed release, as a JSON list.
+TASKS: Final = "clusterkit:tasks"
 #: In an existing result store: the cluster that owns the database, as JSON.
 OWNER: Final = "clusterkit:owner"
 #: Written before a WAIT, so that a replica has something to confirm.

@@ -206,8 +206,8 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_failed_tasks_capacity": Metric(
         "gauge",
         (),
-        "Number of failed tasks that can be kept before the oldest are dropped: `failed_max_length`, or fewer"
-        " if tasks of the current average size reach `failed_max_mib` first.",
+        "Number of failed tasks that can be kept before new ones become dead letters: `failed_max_length`, or"
+        " fewer if tasks of the current average size reach `failed_max_mib` first.",
     ),
     "clusterkit_chords_overdue": Metric(
         "gauge",

@@ -64,8 +64,8 @@ def test_probes_pass_and_leave_nothing_behind(live: LiveCluster) -> None:
         ("operator-policies", "^cpu$", 0, {"message-ttl": MONTH}, "refused", "`message-ttl`"),
         ("operator-policies", "dead$", 0, {"delivery-limit": 50}, "refused", "listing failed tasks"),
         ("operator-policies", "^cpu$", 0, {"max-length": 5}, "weaker", "full sooner"),
-        ("operator-policies", "failed$", 0, {"max-length": 5}, "weaker", "deletes the oldest failed"),
-        ("operator-policies", "failed$", 0, {"max-length-bytes": 5}, "weaker", "deletes the oldest failed"),
+        ("operator-policies", "failed$", 0, {"max-length": 5}, "weaker", "become dead letters"),
+        ("operator-policies", "failed$", 0, {"max-length-bytes": 5}, "weaker", "become dead letters"),
         ("operator-policies", "^cpu$", 0, {"delivery-limit": 2}, "weaker", "dead-lettered sooner"),
         ("operator-policies", "^cpu$", 0, {"max-length": 10**9, "delivery-limit": 50}, "", ""),
         # These rank below clusterkit's policies, but the delay queues have none.

@@ -153,9 +153,9 @@ def test_each_task_queue_has_one_policy_with_its_limits(document: dict[str, Any]
     assert set(policies) == {"default", "cpu", "io", "celery.dead", "celery.dead.notices", "celery.failed"}
     assert policies["celery.failed"]["definition"].items() >= {
         ("message-ttl", 14 * 24 * 3600 * 1000),
-        ("max-length", 10_000),
-        ("max-length-bytes", 256 * 2**20),
-        ("overflow", "drop-head"),
+        ("max-length", 131_072),
+        ("max-length-bytes", 2**30),
+        ("overflow", "reject-publish"),
     }
     assert policies["cpu"]["definition"] == {
         "dead-letter-exchange": "celery.dead",

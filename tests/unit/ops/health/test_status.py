@@ -540,11 +540,11 @@ def test_reports_full_queue() -> None:
 @pytest.mark.parametrize(
     ("ready", "each", "kind", "setting"),
     [
-        (7_998, 100, "", ""),
-        (7_999, 100, "remarks", "failed_max_length"),
-        (9_999, 100, "problems", "failed_max_length"),
-        (209, 2**20, "remarks", "failed_max_mib"),
-        (24, 10 * 2**20, "problems", "failed_max_mib"),
+        (104_856, 100, "", ""),
+        (104_857, 100, "remarks", "failed_max_length"),
+        (131_071, 100, "problems", "failed_max_length"),
+        (820, 2**20, "remarks", "failed_max_mib"),
+        (101, 10 * 2**20, "problems", "failed_max_mib"),
     ],
 )
 def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import deque
 from dataclasses import asdict, replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -30,7 +30,8 @@ from clusterkit.runtime.monitor.queues.dead_message import (
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
+    from datetime import datetime
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.dead_letters import Survey
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
 #: Default number of messages listed, and characters shown of an error or of arguments.
 _LIMIT, _SHORT = 20, 50
+#: Seconds between two lines of progress, and before the first.
+_PROGRESS_INTERVAL = 5.0
 _UNKNOWN = "found nothing, but tasks may have failed"
 
 commands = command_group("List, retry and drop failed tasks and dead letters.")
@@ -97,7 +100,7 @@ def list_failed(
     source, totals = selection.source, list[int]()
     gap = _warn_of_gap(loaded, source)
     groups, newest = Groups(), deque[dict[str, Any]](maxlen=limit or None)
-    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append):
+    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
         groups.add(failed)
         newest.appendleft(failed.to_json(redact=redact))
     rows = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
@@ -158,7 +161,8 @@ def show(
     loaded, selection = _select(cluster, Selection((name,)), dead=dead)
     _warn_of_gap(loaded, selection.source)
     letters = [
-        letter.to_json(redact=redact, whole=True) for letter in dead_letters.show(loaded, selection, _warn)
+        letter.to_json(redact=redact, whole=True)
+        for letter in dead_letters.show(loaded, selection, _warn, _slow_progress())
     ]
     if as_json:
         print_json({"failed": letters})
@@ -202,7 +206,7 @@ def retry(
     """Run failed tasks or dead letters again, with their IDs.
 
     A task leaves the list once the broker confirms its new message, so killing the command can make one task
-    run twice. If the task fails again, it is listed again. Tasks that cannot be sent are kept and reported.
+    run twice. If the task fails again, it is listed again. Tasks that cannot run are kept and reported.
     Exits with 10 if none of the selected tasks could be sent.
 
     With `--release`, also retries every task that failed, was rejected or reached its delivery limit while
@@ -237,6 +241,9 @@ def retry(
         show = loaded.command("task show", min(done.chords))
         chords = counted(len(done.chords), "chord")
         _warn(f"{chords} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
+    if every and selections[-1].source == FAILURES and (number := dead_letters.count(loaded)):
+        # They include the failed tasks that did not fit in their queue.
+        _warn(f"{counted(number, 'dead letter')} not retried; see {loaded.command(DEAD.command('list'))}")
     if as_json:
         counts = {"retried": done.number, "queues": dict(done.queues), "left": dict(done.left)}
         print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})
@@ -296,17 +303,17 @@ def drop(
     """
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
+    from clusterkit.runtime.monitor.queues import dump_file
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
     source = selection.source
     gap = _warn_of_gap(loaded, source)
-    surveyed = dead_letters.survey(loaded, selection, lambda _: None)
+    surveyed = dead_letters.survey(loaded, selection, _slow_progress())
     if surveyed.matched:
         _confirm_drop(loaded, surveyed, source, yes=yes)
-    # Microseconds, because a script may run this command twice within a second.
-    path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
+    path = dump_file.new_drop(loaded.state_dir)
     dropped = 0
     if surveyed.matched:
         title = f"cluster {loaded.name}: drop {source.noun}s"
@@ -369,6 +376,19 @@ def _warn_of_gap(cluster: Cluster, source: Source) -> str:
     if gap:
         _warn(gap)
     return gap
+
+
+def _slow_progress() -> Callable[[str], None]:
+    """Return a function that prints its text every few seconds, so that a short read prints nothing."""
+    printed_at = time.monotonic()
+
+    def report(text: str) -> None:
+        nonlocal printed_at
+        if time.monotonic() - printed_at >= _PROGRESS_INTERVAL:
+            printed_at = time.monotonic()
+            stderr.print(text, highlight=False)
+
+    return report
 
 
 def _warn(text: str) -> None:

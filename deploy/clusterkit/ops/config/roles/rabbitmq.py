@@ -54,7 +54,7 @@ def entries(  # noqa: PLR0913 - options by name
         PreflightError: the Erlang cookie was edited, and is too short or has other than letters and digits.
     """
     shapes.check_secret("erlang_cookie", secrets.erlang_cookie)
-    definitions = topology.definitions(cluster, secrets)
+    definitions = topology.definitions(cluster, secrets, disks)
     users = {key: definitions[key] for key in ("vhosts", "users", "permissions")}
     documents = {
         name: json.dumps(document, indent=4, sort_keys=True)

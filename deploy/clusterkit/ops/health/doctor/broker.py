@@ -15,6 +15,7 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.queues import health
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -127,12 +128,16 @@ def _unacknowledged(facts: Facts, queue: str) -> tuple[str, str]:
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")
 def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
-    """Report queues close to their `max_length`. When a queue is full, its producers get errors."""
+    """Report queues close to their limit, at which producers get errors or failed tasks are dead-lettered."""
     for queue in facts.queues.values():
+        if queue.name == FAILED:
+            for problem in health.of_failed_tasks(queue):
+                fix = queue_problems.failed_tasks_advice(facts.cluster, problem).replace("`", "")
+                state = "nearly full" if problem.is_remark else "full"
+                yield Finding(f"the queue of failed tasks is {state}", seen=problem.what, fix=fix)
+            continue
         limit, ready = queue.settings.get("max-length"), queue.ready
         if not limit or not NEARLY * limit <= ready < limit:  # `cluster status` reports a full queue.
-            continue
-        if queue.name == FAILED:  # it drops its oldest messages, and refuses none
             continue
         if queue_problems.belongs_to_app(facts.cluster, queue):
             continue

@@ -215,7 +215,7 @@ def _effect(key: str, value: Any, queue: str, ours: Mapping[str, Any]) -> tuple[
     if key == "delivery-limit" and queue in {DEAD_LETTERS, FAILED}:
         return Verdict.REFUSED, "so listing failed tasks would delete them"
     if key.startswith("max-length") and queue == FAILED:
-        return Verdict.WEAKER, "so RabbitMQ deletes the oldest failed tasks sooner than the inventory says"
+        return Verdict.WEAKER, "so failed tasks become dead letters sooner than the inventory says"
     effects = {
         "expires": (Verdict.REFUSED, "so RabbitMQ deletes a queue without consumers, with its tasks"),
         "message-ttl": (Verdict.REFUSED, "so tasks expire while they wait, or run before their ETA"),

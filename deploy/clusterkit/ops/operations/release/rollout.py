@@ -610,6 +610,7 @@ class Rollout:
         add_to_audit(release=release_id)
         snapshot.save_app_settings(cluster)
         self.ready.keys.write_cluster_files(cluster, self.tasks)
+        session.note_tasks(cluster)
         self.ready.app_variables.save()
         self.progress.notify(*logins.record(cluster))
         if entry:

@@ -8,9 +8,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
+import socket
 import threading
 import time
 from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from amqp.exceptions import AMQPError
@@ -21,6 +24,7 @@ from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor.flower.page import explained
+from clusterkit.runtime.monitor.queues import dump_file
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, DeadLetter, Source
 from clusterkit.runtime.monitor.queues.messages import Publisher, SoleReader, check_delivery_limit, declared
 from clusterkit.runtime.monitor.queues.replay import CHORDS_STAY_FAILED, Destination, Replayed, Results
@@ -34,6 +38,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.monitor.history.queries import Kept
+    from clusterkit.runtime.monitor.queues.messages import Reader
 
 logger = logging.getLogger(__name__)
 
@@ -49,16 +54,20 @@ class Job:
 
     is_retry: bool
     tasks: dict[str, Kept]
+    state: Path = field(default_factory=Path.cwd)
+    """Flower's state folder, which is its working directory."""
     seen: set[str] = field(default_factory=set)
     removed: dict[str, str] = field(default_factory=dict)
     """The name of each task that was retried or dropped, by its id."""
+    saved: list[Path] = field(default_factory=list)
+    """The files with the dropped messages."""
     done: Replayed = field(default_factory=Replayed)
     warnings: list[str] = field(default_factory=list)
     error: ClusterkitError | None = None
     ended: float = 0.0
 
     def run(self, app: Celery, file: ClusterFile, query: Callable[[str], Any]) -> None:
-        """Carry out this job after all earlier jobs. A message is removed once its copy is confirmed.
+        """Carry out this job after all earlier jobs. A message is removed once its copy is safe.
 
         ``file`` has the credentials of the user `retry`. ``query`` requests a path of RabbitMQ's HTTP API.
         """
@@ -81,27 +90,38 @@ class Job:
             _connected(app, file) as publishing,
             SoleReader(connection, source.queue) as reader,
         ):
-            publisher, unread = Publisher(publishing, file), reader.ready
-            for message in reader.messages(reader.ready):
-                if not threading.main_thread().is_alive():  # Flower waits for this thread
-                    raise ClusterkitError("Flower is stopping")
-                unread -= 1
-                # Parsing takes most of a read's time. Only message protocol 1 has the id in the body.
-                if isinstance(task_id := message.headers.get("id"), str) and task_id not in self.tasks:
-                    continue
-                if not self._is_confirmed(dead := DeadLetter.of(message)):
-                    continue
-                # Flower does not know the release's tasks. A worker dead-letters an unknown one.
-                destination = Destination({dead.task}, file.queues)
-                if not self.is_retry:
-                    reader.remove(dead.message)
-                if not self.is_retry or results.replay(dead, destination, publisher, reader, self.done):
+            if not self.is_retry:
+                self._drop(reader, source, file)
+                return
+            publisher, destination = (
+                Publisher(publishing, file),
+                Destination(results.deployed_tasks(), file.queues),
+            )
+            for dead in self._selected(reader):
+                if results.replay(dead, destination, publisher, reader, self.done):
                     self.removed[dead.id] = dead.task
                 self.seen.add(dead.id)
-        if unread:
-            self.warnings.append(
-                f"The newest {unread:,} {source.noun}s were not read: the queue is too long."
-            )
+
+    def _drop(self, reader: Reader, source: Source, file: ClusterFile) -> None:
+        """Move the selected messages to a new file."""
+        selected = (dead.message for dead in self._selected(reader))
+        if first := next(selected, None):
+            path = dump_file.new_drop(self.state)
+            with dump_file.Writer(path, file.cluster, source.queue) as writer:
+                self.saved.append(path)
+                for dead in map(DeadLetter.of, dump_file.drop(chain([first], selected), reader, writer)):
+                    self.removed[dead.id] = dead.task
+                    self.seen.add(dead.id)
+
+    def _selected(self, reader: Reader) -> Iterator[DeadLetter]:
+        for message in reader.messages(reader.ready):
+            if not threading.main_thread().is_alive():  # Flower waits for this thread
+                raise ClusterkitError("Flower is stopping")
+            # Parsing takes most of a read's time. Only message protocol 1 has the id in the body.
+            if isinstance(task_id := message.headers.get("id"), str) and task_id not in self.tasks:
+                continue
+            if self._is_confirmed(dead := DeadLetter.of(message)):
+                yield dead
 
     def _is_confirmed(self, dead: DeadLetter) -> bool:
         """Return whether ``dead`` is one of the tasks, and not the failure of a later retry."""
@@ -117,12 +137,16 @@ class Job:
         counts = {
             "removed without a retry: already succeeded after a redelivery.": done.succeeded,
             "had no message in the broker, or only that of a newer failure.": missing,
-            **{f"skipped (use the command line): {why}.": count for why, count in dict(done.left).items()},
+            **{f"kept and not retried: {why}.": count for why, count in dict(done.left).items()},
         }
         sent = min(sum(dict(done.queues).values()), seen)  # a task can have two messages
         texts = [f"Retried {sent:,} of {total:,}." if self.is_retry else f"Dropped {seen:,} of {total:,}."]
         texts += [f"{count:,} {what}" for what, count in counts.items() if count]
         texts += [f"{counted(len(done.chords), 'chord')} {CHORDS_STAY_FAILED}"] if done.chords else []
+        texts += [
+            f"Saved in {path} on {socket.gethostname()}; clusterkit queue load restores them."
+            for path in tuple(self.saved)
+        ]
         texts += self.warnings
         texts += [f"Stopped; the rest are still kept: {explained(self.error)}"] if self.error else []
         return {

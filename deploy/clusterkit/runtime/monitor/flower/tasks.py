@@ -71,7 +71,8 @@ _started: Final[list[Job]] = []
 _EFFECTS: Final = {
     "retry": "Each is sent to its queue once. A chord that has already failed is not resumed: its callback"
     " and later steps will not run.",
-    "drop": "Their messages are deleted without a backup, so they can never be retried.",
+    "drop": "Their messages are moved to a file on this host, from which clusterkit queue load can restore"
+    " them.",
 }
 
 
@@ -325,16 +326,17 @@ class TasksPage(TaskView):
         if job.error:
             raise job.error
         if job.done.left and not job.removed:
-            raise BadInputError("every selected task was skipped")
+            raise BadInputError(f"every selected task was skipped: {'; '.join(job.done.left)}")
         return ""
 
     def affected(self) -> list[str]:
-        """Return the number of tasks that a job has retried or dropped, and their ids or, if many, names."""
+        """Return the number of tasks that a job has retried or dropped, their ids or names, and its files."""
         if not self._job:
             return []
         removed = self._job.removed
         names = sorted(set(removed.values()))[:_PAGE_SIZE]
-        return [f"count={len(removed)}", *(removed if len(removed) <= _PAGE_SIZE else names)]
+        saved = [f"saved={path}" for path in self._job.saved]
+        return [f"count={len(removed)}", *(removed if len(removed) <= _PAGE_SIZE else names), *saved]
 
 
 @dataclass(frozen=True)

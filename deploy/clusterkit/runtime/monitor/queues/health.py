@@ -127,7 +127,7 @@ def of_queues(
         if name in queues:
             yield from _of_length(queues[name], due_tasks(queues, name))
     if FAILED in queues:
-        yield from _of_failed_tasks(queues[FAILED])
+        yield from of_failed_tasks(queues[FAILED])
 
 
 def due_tasks(queues: Mapping[str, Queue], name: str) -> int:
@@ -229,13 +229,14 @@ def of_chords(store: Any) -> Iterator[Problem]:
         yield Problem("failing", "expired", what)
 
 
-def _of_failed_tasks(queue: Queue) -> Iterator[Problem]:
+def of_failed_tasks(queue: Queue) -> Iterator[Problem]:
+    """Yield a problem if the ``queue`` of failed tasks is full, or a remark if it is nearly full."""
     kept = queue.messages
     limit = capacity(queue.settings, kept, queue.size)
     if 0 < NEARLY_FULL * limit <= kept:
-        what = f"queue {FAILED} is full with {kept} failed tasks, and each new one drops the oldest"
+        what = f"queue {FAILED} is full with {kept} failed tasks, and each new one becomes a dead letter"
         if kept < limit:
-            what = f"{kept} failed tasks are kept, and beyond {limit} the oldest will be dropped"
+            what = f"{kept} failed tasks are kept, and beyond {limit} new ones become dead letters"
         by_length = limit == queue.settings.get("max-length")
         yield Problem("full" if by_length else "too large", FAILED, what, is_remark=kept < limit)
 

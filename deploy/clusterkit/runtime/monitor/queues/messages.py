@@ -12,11 +12,11 @@ import struct
 import time
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 from urllib.parse import quote
 
 import amqp
-from amqp import serialization
+from amqp import serialization, spec
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
 
 from clusterkit.runtime.compat.amqp.delays import delayed_key
@@ -33,13 +33,17 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from kombu import Connection
 
-#: AMQP's maximum prefetch count. Reading a whole queue preserves its order on requeue; messages from a
-#: partial read would be requeued behind the rest (RabbitMQ 3.10, 4.0).
-MAX_PREFETCH: Final = 65_535
+#: AMQP's maximum prefetch count.
+_MAX_PREFETCH: Final = 65_535
+#: The smallest and the largest prefetch count of a `SoleReader`, and the bytes of bodies that it aims at.
+#: RabbitMQ loads all prefetched messages into its memory, and a message can have 16 MiB.
+_MIN_WINDOW, _MAX_WINDOW, _WINDOW_BYTES = 16, 500, 64 * 2**20
+#: Seconds to wait for the broker to requeue the messages of one consumer, and between two looks.
+_REQUEUE_TIMEOUT, _REQUEUE_INTERVAL = 5.0, 0.005
 #: The delivery limit of a quorum queue without a policy, from RabbitMQ 4.0.
 _DEFAULT_DELIVERY_LIMIT: Final = 20
 #: Seconds to wait for a publisher confirm.
@@ -60,6 +64,7 @@ _LARGEST_PROPERTIES: Final = 131_072 - 22
 #: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
 _DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
 _DELIVERY_HEADERS: Final = ("x-delivery-count", "x-acquired-count")
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -107,13 +112,26 @@ def _without(headers: dict[str, Any], prefixes: tuple[str, ...]) -> dict[str, An
     return {key: value for key, value in headers.items() if not str(key).startswith(prefixes)}
 
 
+def batches(messages: Iterable[_T], size_of: Callable[[_T], int], most: int) -> Iterator[list[_T]]:
+    """Yield lists of up to ``most`` ``messages``. A list ends early once it has 64 MiB of bodies."""
+    batch, size = [], 0
+    for message in messages:
+        batch.append(message)
+        size += size_of(message)
+        if len(batch) >= most or size >= _WINDOW_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
 class Reader:
     """A consumer that reads a queue, oldest first, and leaves messages unacknowledged until `remove`.
 
     ``window`` is the prefetch count. ``ready`` is the queue length when reading started.
     """
 
-    def __init__(self, connection: Connection, queue: str, window: int = MAX_PREFETCH) -> None:
+    def __init__(self, connection: Connection, queue: str, window: int = _MAX_PREFETCH) -> None:
         self._connection, self._queue, self._window = connection, queue, window
         self._received: deque[amqp.Message] = deque()
         self._held: set[int] = set()
@@ -141,11 +159,14 @@ class Reader:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         broken = kind is not None and issubclass(kind, (OSError, AMQPError, GeneratorExit, KeyboardInterrupt))
         if not broken:
-            self._received = deque(maxlen=0)
-            # The broker replies after the queue has processed all earlier acks. Without this, it may lose
-            # some of more than 32 pending acks when the connection closes (rabbitmq-server issue 10327).
-            self._channel.basic_cancel(self._tag)
+            self._stop()
         # Closing the connection requeues the unacknowledged messages.
+
+    def _stop(self) -> None:
+        self._received = deque(maxlen=0)
+        # The broker replies after the queue has processed all earlier acks. Without this, it may lose
+        # some of more than 32 pending acks when the connection closes (rabbitmq-server issue 10327).
+        self._channel.basic_cancel(self._tag)
 
     def _keep(self, message: amqp.Message) -> None:
         self._received.append(message)
@@ -157,7 +178,7 @@ class Reader:
             ClusterUnreachableError: the broker stopped delivering, as it does during a leader election.
         """
         for count in range(number):
-            if len(self._held) >= self._window:
+            if not self._make_room():
                 return
             message = self.next(_DELIVERY_TIMEOUT)
             if message is None:
@@ -168,8 +189,13 @@ class Reader:
                 )
             yield message
 
+    def _make_room(self) -> bool:
+        """Return whether the broker may deliver another message."""
+        return len(self._held) < self._window
+
     def next(self, seconds: float) -> Message | None:
         """Return the next message, or None if none arrives within ``seconds``."""
+        self._make_room()
         deadline = time.monotonic() + seconds
         while not self._received:
             try:
@@ -204,7 +230,16 @@ class SoleReader(Reader):
     """A `Reader` that must be the queue's only consumer, and waits up to 10 s for others to finish.
 
     Otherwise it would miss the unacknowledged messages that another consumer holds.
+
+    It reads a queue of any length. A consumer holds no more than its prefetch count, so a new one takes over
+    whenever that is reached. The messages of a cancelled consumer stay unacknowledged on its channel.
     """
+
+    def __init__(self, connection: Connection, queue: str) -> None:
+        super().__init__(connection, queue, _MIN_WINDOW)
+        #: The delivery tags that each cancelled consumer holds, oldest first.
+        self._earlier: list[set[int]] = []
+        self._largest = 1
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
@@ -233,6 +268,49 @@ class SoleReader(Reader):
         self._received.clear()
         self._open()
         return False
+
+    def _keep(self, message: amqp.Message) -> None:
+        self._largest = max(self._largest, len(message.body or b""))
+        super()._keep(message)
+
+    def _make_room(self) -> bool:
+        if not super()._make_room():
+            self._window = min(max(_WINDOW_BYTES // self._largest, _MIN_WINDOW), _MAX_WINDOW)
+            self._earlier.append(self._held)
+            previous, self._held, self._largest = self._tag, set(), 1
+            self._consume()  # first, so that no other reader finds the queue free
+            self._channel.basic_cancel(previous)
+        return True
+
+    def remove(self, message: Message, *, all_before: bool = False) -> None:
+        """Acknowledge ``message`` to remove it. With ``all_before``, acknowledge all earlier messages too."""
+        is_current = message.tag in self._held
+        super().remove(message, all_before=all_before)
+        if all_before:
+            later = ({tag for tag in held if tag > message.tag} for held in self._earlier)
+            self._earlier = [held for held in later if held]
+        elif not is_current:
+            next(held for held in reversed(self._earlier) if message.tag in held).remove(message.tag)
+
+    def _stop(self) -> None:
+        """Also requeue the messages of the earlier consumers, which closing would do in any order."""
+        super()._stop()
+        holding = deque(held for held in self._earlier if held)
+        while self._wait_for_consumers(len(holding) + 1) and holding:
+            # py-amqp has no method for a nack. The flags are `multiple` and `requeue`.
+            self._channel.send_method(spec.Basic.Nack, "Lbb", (max(holding.popleft()), True, True))
+
+    def _wait_for_consumers(self, most: int) -> bool:
+        """Return whether the queue has processed the acks and nacks in time.
+
+        The queue counts a cancelled consumer for as long as that holds messages.
+        """
+        deadline = time.monotonic() + _REQUEUE_TIMEOUT
+        while self._channel.queue_declare(self._queue, passive=True).consumer_count > most:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(_REQUEUE_INTERVAL)
+        return True
 
 
 def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> None:

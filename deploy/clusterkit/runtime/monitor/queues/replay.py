@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime.contract import masking, parameters, publish_ids
+from clusterkit.runtime.contract import masking, parameters, publish_ids, store_keys
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -27,9 +27,10 @@ from clusterkit.runtime.contract.headers import (
     extended,
 )
 from clusterkit.runtime.contract.x_death import identity
-from clusterkit.runtime.core.store import rejections, settled
+from clusterkit.runtime.core.store import rejections, revokes, settled
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.monitor.queues.messages import batches
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -50,6 +51,9 @@ CHORDS_STAY_FAILED: Final = (
     " run: send it again."
 )
 
+#: Why a revoked task is skipped, even with `force`.
+REVOKED: Final = "the task is revoked, so a worker would discard it; send it again under a new ID"
+
 Report = Callable[[str], None]
 
 
@@ -60,7 +64,7 @@ def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report)
     """
     available = True
     with store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store:
-        while batch := list(islice(letters, _BATCH)):
+        for batch in batches(letters, lambda dead: len(dead.message.body), _BATCH):
             records: dict[str, rejections.Rejection] = {}
             if available and not all(dead.failure for dead in batch):
                 try:
@@ -158,7 +162,7 @@ class Results:
                 if dead.task in masking.MAPS:
                     dead.message.headers["kwargsrepr"] = kwargs
             dead.message.headers.pop(parameters.HEADER, None)
-        if reason := destination.skip_reason(dead):
+        if reason := destination.skip_reason(dead) or self._revoked(dead):
             done.left[reason] += 1
         elif self.resend(dead, destination.queue(dead), publisher, reader):
             done.queues[destination.queue(dead)] += 1
@@ -166,6 +170,17 @@ class Results:
         else:
             done.succeeded += 1
         return not reason
+
+    def deployed_tasks(self) -> frozenset[str]:
+        """Return the task names that the last deployment has stored; none if they are unknown."""
+        return frozenset(json.loads(self._call(partial(self._store.get, store_keys.TASKS)) or "[]"))
+
+    def _revoked(self, dead: DeadLetter) -> str:
+        """Return `REVOKED` if the id or a stamp of ``dead`` is revoked, or else ""."""
+        stamps = dead.message.headers.get("stamps")
+        names = revokes.names_of(dead.id, stamps if isinstance(stamps, dict) else None)
+        encodable = [name.encode(errors="backslashreplace").decode() for name in names]
+        return REVOKED if self._call(partial(revokes.has, self._store, encodable)) else ""
 
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
         """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
@@ -200,7 +215,8 @@ class Results:
         except redis.exceptions.RedisError as error:
             self._available = False
             self._report(
-                f"the result store is not responding, so old failures stay until tasks finish: {error}"
+                "the result store is not responding, so old failures stay until tasks finish, and revoked"
+                f" tasks are not recognized: {error}"
             )
             return None
 

@@ -3,8 +3,8 @@
 The worker's main process publishes the copy, because only that process has the unmodified message body. A
 background thread or greenlet waits until the broker confirms the copy, then acknowledges the original.
 
-If the broker does not accept the copy, the original is dead-lettered, which works even during a memory or
-disk alarm. The original is never requeued, so the task does not run again by itself (docs/decisions/0028).
+If the broker does not accept the copy, as when the queue is full, the original is dead-lettered, which works
+even during an alarm. It is never requeued, so the task does not run again by itself (docs/decisions/0028).
 
 The same thread publishes the copies of deferred tasks (`deferral`). It does not wait for room in a full
 queue, which would delay the failures behind that copy: the original is requeued instead.
@@ -312,7 +312,7 @@ class Keeper:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
-            raise BlockedError("the broker timed out, so saving failed tasks is paused; check the broker")
+            raise BlockedError("the broker has just refused a copy or timed out, so copying is paused")
         give_up_at = time.monotonic() + TIMEOUT
         while not entry.is_requeued:
             try:

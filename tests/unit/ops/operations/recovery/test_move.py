@@ -164,7 +164,8 @@ def test_new_cluster_needs_room_for_the_failed_tasks(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch, source: int, target: int | None, problem: str
 ) -> None:
     def broker(count: int | None) -> Any:
-        queues = {} if count is None else {FAILED: Queue(FAILED, "quorum", count, 0, 0)}
+        policy = {"max-length": 10_000}
+        queues = {} if count is None else {FAILED: Queue(FAILED, "quorum", count, 0, 0, settings=policy)}
         return SimpleNamespace(queues=lambda: queues)
 
     monkeypatch.setattr(session, "monitor", lambda _: broker(target))

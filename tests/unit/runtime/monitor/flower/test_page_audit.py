@@ -92,11 +92,12 @@ def test_a_drop_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
         )
     eventually(lambda: live.waiting(DEAD.queue), what="it is queued")
     kept = dict.fromkeys(["real-id", "gone"], Kept(None, is_dead=True))
-    tasks._asked["key"] = Job(is_retry=False, tasks=kept)
+    job = tasks._asked["key"] = Job(is_retry=False, tasks=kept, state=live.home)
     page = open_page(tasks.TasksPage, {"drop": "other-id", "confirmed": "yes", "job": "key"})
     asyncio.run(page._audited(asyncio.run(page.action())))
     tasks._started.clear()
-    assert json.loads(store.lindex(AUDIT, -1))["command"] == "page: failed drop count=1 real-id"
+    command = json.loads(store.lindex(AUDIT, -1))["command"]
+    assert command == f"page: failed drop count=1 real-id saved={job.saved[0]}"
 
 
 def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: LiveCluster, store: Any) -> None:

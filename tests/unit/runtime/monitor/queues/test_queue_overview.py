@@ -136,7 +136,7 @@ def test_only_a_queue_whose_nodes_all_scale_to_zero_may_lack_a_consumer(store: S
     ("name", "ready", "node", "problem"),
     [
         (FAILED, 9, {}, ""),
-        (FAILED, 10, {}, "drops the oldest"),
+        (FAILED, 10, {}, "becomes a dead letter"),
         (DEAD_LETTERS, 10, {}, "new dead letters stay in their source queues"),
         (NOTIFICATIONS, 1, {}, "no worker node is running the dead-letter notifier"),
         (FAILED, 0, {"partitions": ["rabbit@h2"]}, "reports a partition from rabbit@h2"),

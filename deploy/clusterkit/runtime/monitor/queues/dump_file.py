@@ -1,0 +1,192 @@
+"""The dump file format: JSON lines, each with its own checksum.
+
+The first line is a header, and the last is a trailer with the message count. A missing trailer means that the
+writer was killed. Bodies and binary values are base64-encoded.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import hashlib
+import json
+import os
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import IO, TYPE_CHECKING, Any, Final, Self
+
+from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.queues.messages import batches
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from clusterkit.runtime.monitor.queues.messages import Message, Reader
+
+FORMAT: Final = "clusterkit messages 1"
+CHECKSUM, MESSAGES = "sha256", "messages"
+#: The folder for dropped messages, in the state of the command or of Flower.
+DROPPED: Final = "dropped"
+#: The number of messages to write to a file before acknowledging them.
+_SYNC_EVERY: Final = 500
+
+
+def new_drop(state: Path) -> Path:
+    """Return a path for the messages of one drop, below the folder ``state``."""
+    # Microseconds, because a script may drop twice within a second.
+    return state / DROPPED / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
+
+
+def drop(messages: Iterable[Message], reader: Reader, file: Writer) -> Iterator[Message]:
+    """Move the ``messages`` of ``reader`` to ``file``. Yield each once it is on disk and acknowledged."""
+
+    def written() -> Iterator[Message]:
+        for message in messages:
+            file.add(message)
+            yield message
+
+    for batch in batches(written(), lambda message: len(message.body), _SYNC_EVERY):
+        file.sync()
+        for message in batch:
+            reader.remove(message)
+            yield message
+
+
+@contextlib.contextmanager
+def writing(path: Path) -> Iterator[None]:
+    """Re-raise an OSError in the block as `BadInputError`, so that it is not taken for a broker error."""
+    try:
+        yield
+    except OSError as error:
+        raise BadInputError(
+            f"cannot write {path}: {error.strerror}",
+            next_step=f"check the free disk space and the permissions of {path.parent}",
+        ) from error
+
+
+class Writer:
+    """A writer for a new dump file with mode 0600. Messages are durable after `sync`.
+
+    Raises:
+        BadInputError: the file exists or cannot be created.
+    """
+
+    def __init__(self, path: Path, cluster: str, queue: str) -> None:
+        self._path, self.count = path, 0
+        try:
+            created = [path, *(folder for folder in path.parents if not folder.is_dir())]
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError:
+            raise BadInputError(f"{path} already exists", next_step="choose another file name") from None
+        except OSError as error:
+            raise BadInputError(
+                f"cannot create {path}: {error.strerror}",
+                next_step="choose a path in a directory that you can write to",
+            ) from error
+        self._file: IO[str] = os.fdopen(handle, "w", encoding="utf-8")
+        self._write(
+            {"format": FORMAT, "cluster": cluster, "queue": queue, "made": datetime.now(UTC).isoformat()}
+        )
+        self.sync()
+        with writing(path):
+            for entry in created:
+                _flush(entry.parent)  # or a power cut could lose the whole file
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            if kind is None:
+                self._write({MESSAGES: self.count})
+                self.sync()
+        finally:
+            # On a full disk, close() retries the write and would mask the first error.
+            with contextlib.suppress(OSError):
+                self._file.close()
+
+    def add(self, message: Message) -> None:
+        """Write a message."""
+        self._write(
+            {
+                "body": base64.b64encode(message.body).decode(),
+                "properties": _to_json(message.properties),
+                "headers": _to_json(message.headers),
+                "exchange": message.exchange,
+                "routing_key": message.routing_key,
+            }
+        )
+        self.count += 1
+
+    def sync(self) -> None:
+        """Flush all added messages to disk, or raise `BadInputError`."""
+        with writing(self._path):
+            self._file.flush()
+            os.fsync(self._file.fileno())
+
+    def _write(self, line: dict[str, Any]) -> None:
+        with writing(self._path):
+            self._file.write(json.dumps({**line, CHECKSUM: checksum_of(line)}) + "\n")
+
+
+def _flush(folder: Path) -> None:
+    try:
+        handle = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(handle)
+        finally:
+            os.close(handle)
+    except OSError as error:
+        # A folder may be writable without being readable, and some shared folders cannot be flushed.
+        if error.errno not in {errno.EACCES, errno.EINVAL}:
+            raise
+
+
+def checksum_of(line: dict[str, Any]) -> str:
+    """Return the checksum of a ``line`` of the file."""
+    return hashlib.sha256(json.dumps(line, sort_keys=True).encode()).hexdigest()
+
+
+#: AMQP types that JSON lacks, as (Python types, key of the wrapper object, encoder, decoder).
+_CODECS: Final[tuple[tuple[tuple[type, ...], str, Callable[[Any], Any], Callable[[Any], Any]], ...]] = (
+    (
+        (bytes, bytearray, memoryview),
+        "$bytes",
+        lambda value: base64.b64encode(value).decode(),
+        base64.b64decode,
+    ),
+    ((datetime,), "$time", datetime.isoformat, datetime.fromisoformat),
+    ((Decimal,), "$decimal", str, Decimal),
+    (
+        (dict,),
+        "$table",
+        lambda value: [[_to_json(key), _to_json(item)] for key, item in value.items()],
+        lambda pairs: {from_json(key): from_json(item) for key, item in pairs},
+    ),
+)
+
+
+def _to_json(value: Any) -> Any:
+    if isinstance(value, (list, tuple)):
+        return [_to_json(item) for item in value]
+    if isinstance(value, dict) and all(isinstance(key, str) and not key.startswith("$") for key in value):
+        return {key: _to_json(item) for key, item in value.items()}
+    for types, key, write, _ in _CODECS:
+        if isinstance(value, types):
+            return {key: write(value)}
+    return value
+
+
+def from_json(value: Any) -> Any:
+    """Decode the headers or properties of a saved message."""
+    if isinstance(value, list):
+        return [from_json(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    for _, key, _, read in _CODECS:
+        if key in value:
+            return read(value[key])
+    return {key: from_json(item) for key, item in value.items()}
