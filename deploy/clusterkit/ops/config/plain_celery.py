@@ -31,7 +31,7 @@ _COPIED: Final = (
     *("compat/app/loader", "compat/app/bindings", "compat/app/targets"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("compat/app/refusals", "contract/app_queues", "contract/notices"),
-    *("contract/masking", "contract/hidden_arguments"),
+    *("contract/masking", "contract/hidden_arguments", "contract/secret_patterns", "contract/secret_values"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),
 )
