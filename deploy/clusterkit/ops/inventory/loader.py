@@ -91,18 +91,29 @@ def is_inventory(folder: Path) -> bool:
 
 
 def source_files(app: Path) -> set[Path]:
-    """Return the paths in the folder ``app`` that belong to the `hosts_from` of any cluster.
+    """Return the paths in the folder ``app`` that any cluster reads: `hosts_from`, `env_file` and secrets.
 
     All clusters of a project count, so that they build the same release, and none gets another's passwords.
     """
-    sources = set(host_source.loaded)
+    sources, files = set(host_source.loaded), set()
     for root in (app, *app.parents):
         for directory in root.glob("deploy/clusters/*/"):
             reader = _Loader(directory, root, directory)
             with contextlib.suppress(KeyError, TypeError, OSError):  # it has no valid `hosts_from`
                 reader.read_settings()
+                named = reader.raw.get("env_file", [])
+                files |= {root / name for name in ([named] if isinstance(named, str) else named)}
+                files |= {directory / name for name in _secret_files(reader.raw)}
                 sources.add(host_source.locate(reader.raw["hosts_from"]["inventory"], directory, root))
-    return {path for source in sources for path in host_source.files(source, app)}
+    inside = {path for path in map(Path.resolve, files) if app in path.parents and path.is_file()}
+    return inside | {path for source in sources for path in host_source.files(source, app)}
+
+
+def _secret_files(value: object) -> list[str]:
+    """Return the `file` of each source of a secret in the unvalidated settings ``value``."""
+    if isinstance(value, dict):
+        return [value["file"]] if isinstance(value.get("file"), str) else _secret_files([*value.values()])
+    return [name for item in value for name in _secret_files(item)] if isinstance(value, list) else []
 
 
 def scale_marks(state_dir: Path) -> dict[str, Any]:

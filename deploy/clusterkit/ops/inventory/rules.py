@@ -344,6 +344,7 @@ _NOT_EXTERNAL: Final = {
 #: Keys that need a host that runs the app.
 _OF_RELEASES: Final = (
     *("app_source", "dependency_groups", "dependency_files", "exclude_packages", "dependency_overrides"),
+    "include_ignored",
     *("python", "system_packages", "writable", "umask", "working_directory", "canary", "stop_timeout"),
 )
 

@@ -398,7 +398,7 @@ MISTAKES = {
             "7: zzz: unknown key. Keys: celery_app, app_source, app_setup, dependency_groups,"
             " dependency_files, exclude_packages, dependency_overrides, python, environment,"
             " secrets, env_file, system_packages,"
-            " writable, umask, working_directory,"
+            " writable, umask, working_directory, include_ignored,"
             " hooks, canary, service_backend, compose_networks, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"
             " default_queue, queues, worker_nodes, external_scheduler, producers,"

@@ -147,6 +147,10 @@ class Settings(Model):
     """Where tasks and hooks run. `app`: in the app's folder, if it has one; with systemd or Compose, that
     folder is read-only. `state`: in the service's own directory, which is writable and outlasts releases."""
 
+    include_ignored: tuple[str, ...] = Field(default=(), strict=False)
+    """Files that belong in a release although git ignores them, relative to the app's folder: paths such as
+    `settings/config.py`, folders, or patterns such as `*.mo`. The build fails if an entry matches no file."""
+
     hooks: Annotated[Hooks, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """Commands to run with each release, such as a database migration."""
 
