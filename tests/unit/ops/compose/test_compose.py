@@ -162,6 +162,8 @@ def test_services_get_files_and_command_from_their_role(planned: dict[str, Servi
 
 
 def test_other_pools_drop_prefork_options(cluster: Cluster, passwords: Secrets) -> None:
+    nodes = tuple(node.model_copy(update={"max_tasks_per_child": 9}) for node in cluster.worker_nodes)
+    cluster = cluster.model_copy(update={"worker_nodes": nodes})
     assert "--max-tasks-per-child" in plan(cluster, passwords)["worker-io"].environment["CLUSTERKIT_COMMAND"]
     varied = plan(cluster, passwords, "gevent")["worker-io"].environment
     assert "--max-tasks-per-child" not in varied["CLUSTERKIT_COMMAND"]
