@@ -12,13 +12,13 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import folder, plan
 from clusterkit.ops.compose import images as compose_images
-from clusterkit.ops.config import app_report, app_settings, cluster_files, plain_celery, routes
+from clusterkit.ops.config import app_report, app_settings, cluster_files, plain_celery
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.records import deployed
+from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError
 
@@ -83,9 +83,11 @@ def export(  # noqa: PLR0913 - options by name
         built = release.build(cluster, {platform}, progress.doing)
         progress.notify(*built.remarks)
         progress.start(_IMPORT)
-        manifest = _manifest(cluster, environment, debian, progress)
-        cluster = app_settings.adopted(routes.derived(cluster, manifest, progress.notify), manifest)
-        app_report.enforce(cluster, app_report.of(cluster, {"": manifest}), progress.notify)
+        cluster, manifest = app_settings.imported(
+            cluster, lambda tried: _manifest(tried, environment, debian, progress), progress.notify
+        )
+        report = app_report.of(cluster, {"": manifest}, releases.Record.load(cluster))
+        app_report.enforce(cluster, report, progress.notify)
         if cluster.hooks != type(cluster.hooks)():
             progress.notify("an exported project runs no `hooks`: run them with `docker compose run`")
         progress.start(_FILES)

@@ -436,6 +436,8 @@ def _deploy(
     wanted = None if options.other_release or cluster.servers_only else backup.release
     if source:
         cluster = cluster.model_copy(update={"app_source": source})
+    if backup.release and backup.release.findings is not None:
+        cluster = cluster.model_copy(update={"restored_findings": tuple(backup.release.findings)})
     overrides = up.Options(allow_missing=force, force=force, allow_stopped=force)
     deployment = up.Deployment(cluster, console, overrides)
     deployment.check_existing_servers()
