@@ -137,6 +137,7 @@ def up(
             progress.start(_SERVERS)
             compose.up_servers(planned, tags)
             _configure_servers(cluster, secrets, memory)
+            session.note_tasks(cluster)
             progress.notify(*checks.priority_notes(cluster, manifest))
             progress.start(_WORKERS)
             compose.up()

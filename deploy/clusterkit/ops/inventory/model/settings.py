@@ -312,11 +312,13 @@ class Settings(Model):
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""
 
-    failed_max_length: int = Field(default=10_000, ge=1, le=60_000)
-    """Number of failed tasks to keep. The oldest are dropped first."""
+    failed_max_length: int | None = Field(default=None, ge=1)
+    """Number of failed tasks to keep with their tracebacks; further ones become dead letters. By default, it
+    [follows the brokers' disks](../howto/failed-tasks.md#limits), from 131,072 to 1,000,000."""
 
-    failed_max_mib: int = Field(default=256, ge=32)
-    """Total size of the message bodies of the failed tasks to keep, in MiB. The oldest are dropped first."""
+    failed_max_mib: int | None = Field(default=None, ge=32)
+    """Total size of the message bodies of the failed tasks, in MiB; further ones become dead letters. By
+    default, up to an eighth of the smallest broker's disk, and at least 1,024."""
 
     log_level: LogLevel = "INFO"
     """Minimum level of the messages that services log."""
