@@ -29,6 +29,8 @@ PROJECT = ROOT / "tests/apps/celery_suite"
 FILES = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
 #: Timeout in seconds for the whole suite, which took 24 minutes on two shared cores.
 SUITE_TIMEOUT = 3_600
+#: The suite skips this many by itself. It skips over 100 more if it does not recognize the result backend.
+MAX_SKIPPED = 3
 #: These tests need the worker to run as a thread of the test process.
 _IN_PROCESS = "inspects the worker's memory, log or signals"
 _STORE = "reads the result store past the app"
@@ -135,4 +137,6 @@ def test_celerys_own_integration_tests_pass(cluster: LocalCluster, suite: Path) 
     assert done.returncode == 0, text[-30_000:]
     found = re.search(r"\d+ passed.*", text)
     assert found
+    skipped = re.search(r"(\d+) skipped", found[0])
+    assert int(skipped[1] if skipped else 0) <= MAX_SKIPPED, text[-30_000:]
     MEASUREMENTS.append(f"Celery's own integration tests: {found[0].strip('= ')}, {len(LEFT_OUT)} left out")
