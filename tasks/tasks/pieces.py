@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import itertools
 import string
+from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from clusterkit.runtime.errors import BadInputError
@@ -12,7 +14,6 @@ from tasks.text import CHUNK_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
-    from pathlib import Path
 
 # Word counts are at most 2.5 times the size of their text, and a chord sends them all to its callback in one
 # compressed message. 1 MiB of text per chord keeps that message under 1 MB.
@@ -25,7 +26,7 @@ LETTERS = string.ascii_letters.encode()
 def find_files(paths: Iterable[Path]) -> list[Path]:
     """Return the files in `paths`, searching folders recursively. Only symlinks to files are followed.
 
-    Raise `BadInputError` if a path is missing or unreadable, or the files exceed 256 MiB in total.
+    Raise `BadInputError` if a path is missing or unreadable, a file is UTF-16, or the files exceed 256 MiB.
     """
     files: list[Path] = []
     with _readable():
@@ -34,6 +35,8 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
             below = sorted(child for child in path.rglob("*") if child.is_file())
             files += below if path.is_dir() else [path]
         size = sum(file.stat().st_size for file in files)
+        for file in filter(Path.is_file, files):  # reading a pipe would consume it
+            _refuse_utf16(file)
     if size > MAX_BYTES:
         message = f"{size} bytes in {len(files)} files: at most {MAX_BYTES} at once; pass fewer files"
         raise BadInputError(message)
@@ -68,6 +71,12 @@ def chunks(files: Iterable[BinaryIO], size: int = CHUNK_BYTES) -> Iterator[str]:
             rest = b""
     if rest:
         yield rest.decode("utf-8", "replace")
+
+
+def _refuse_utf16(path: Path) -> None:
+    with path.open("rb") as file:
+        if file.read(2) in {codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE}:  # each letter would count as a word
+            raise BadInputError(f"{path} is UTF-16 text", next_step="save the file as UTF-8")
 
 
 def _opened(files: Iterable[Path]) -> Iterator[BinaryIO]:

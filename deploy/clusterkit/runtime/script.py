@@ -24,6 +24,7 @@ from clusterkit.runtime.errors import (
     RefusedError,
     report,
 )
+from clusterkit.runtime.util import json_arguments
 from clusterkit.runtime.util.pipes import is_read
 
 if TYPE_CHECKING:
@@ -48,13 +49,10 @@ def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
     """Parse JSON into `(args, kwargs)`: a list gives positional arguments, an object keyword arguments.
 
     Raises:
-        BadInputError: `text` is not a JSON list or object.
+        BadInputError: `text` is not a JSON list or object, or is nested more than 400 levels deep.
     """
-    try:
-        value = json.loads(text)
-    except ValueError as error:
-        example = """pass the task's arguments as a JSON list or object, such as '[30]' or '{"n": 30}'"""
-        raise BadInputError(f"ARGS is not JSON: {error}", next_step=example) from error
+    example = """pass the task's arguments as a JSON list or object, such as '[30]' or '{"n": 30}'"""
+    value = json_arguments.parse(text, example)
     if isinstance(value, dict):
         return [], value
     if isinstance(value, list):

@@ -157,3 +157,10 @@ def test_a_large_file_becomes_chords_of_bounded_size(tmp_path: Path) -> None:
 def test_a_file_that_vanished_is_named(tmp_path: Path) -> None:
     with pytest.raises(BadInputError, match="gone"):
         list(bundles([tmp_path / "gone"]))
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_refuses_utf16_instead_of_counting_its_letters(tmp_path, encoding):
+    (tmp_path / "words.txt").write_text("\ufeffone two", encoding=encoding)
+    with pytest.raises(BadInputError, match=r"words\.txt is UTF-16"):
+        find_files([tmp_path])

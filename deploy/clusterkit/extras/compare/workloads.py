@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import time
 from dataclasses import dataclass, replace
@@ -10,6 +9,7 @@ from typing import Any, Final, Literal
 
 from clusterkit.extras.comparison import calls as comparison
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.util import json_arguments
 
 Limit = Literal["cpu", "io", "own"]
 
@@ -114,10 +114,7 @@ def own(function: str, arguments: str, count: int | None) -> Work:
 def read_calls(text: str) -> tuple[tuple[Any, ...], ...]:
     """Parse JSON into one argument tuple per call: `[1, 2]` is one call, and `[[1], [2]]` is two calls."""
     examples = "use --args '[30]' for the same arguments in each call, or --args '[[30], [31]]' for two calls"
-    try:
-        value = json.loads(text)
-    except ValueError as error:
-        raise BadInputError(f"ARGS is not JSON: {error}", next_step=examples) from error
+    value = json_arguments.parse(text, examples)
     if not isinstance(value, list):
         raise BadInputError(f"ARGS is not a list: {text}", next_step=examples)
     several = bool(value) and all(isinstance(arguments, list) for arguments in value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import re
+from collections import ChainMap
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
@@ -26,10 +27,28 @@ _BALANCED: Final = r"(?:[^{}]|\{" * 8 + r"[^{}]*" + r"\})*" * 8
 _REFERENCE: Final = re.compile(rf"\$\$|\$([A-Za-z_]\w*)|\$\{{(?:(\w+)(?:(:?)([-=?+])({_BALANCED}))?\}})?")
 #: Stands for a value that only running the project would reveal. No variable can contain this character.
 UNKNOWN: Final = "\0"
+#: The most characters that the values of one file may total. A process can be given far fewer.
+MAX_LENGTH: Final = 1_000_000
+_TOO_LONG: Final = f"{UNKNOWN}too long{UNKNOWN}"
+#: A line up to the end of its value, if that is quoted: such a value may have lines that look the same.
+_ASSIGNMENT: Final = re.compile(
+    r"""^([ \t]*(?:export[ \t]+)?[\w.-]+[ \t]*)[:=]([ \t]*(?:'(?:\\'|[^'])*'|"(?:\\.|[^"\\])*"))?""",
+    re.MULTILINE | re.DOTALL,
+)
 
 
 def expand(text: str, variables: Mapping[str, str]) -> str:
-    """Replace the references to ``variables`` in ``text``. One that has no value becomes `UNKNOWN`."""
+    """Replace the references to ``variables`` in ``text``. One that has no value becomes `UNKNOWN`.
+
+    So does one that would take the result past `MAX_LENGTH`.
+    """
+    length = 0
+
+    def bounded(match: re.Match[str]) -> str:
+        nonlocal length
+        replacement = value(match)
+        length += len(replacement)
+        return replacement if length <= MAX_LENGTH else _TOO_LONG
 
     def value(match: re.Match[str]) -> str:
         bare, braced, colon, operator, default = match.groups()
@@ -42,28 +61,32 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
             )
         return expand(default, variables) if operator == "+" and UNKNOWN not in current else current
 
-    return _REFERENCE.sub(value, text)
+    return _REFERENCE.sub(bounded, text)
 
 
 def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
     """Return the variables in the file ``path``.
 
-    As in Compose, `$NAME` outside single quotes comes from the lines above, ``earlier`` files or the shell.
+    As in Compose, a line is `NAME=value` or `NAME: value`. `$NAME` outside single quotes comes from the lines
+    above, or else from ``earlier`` files, or else from the shell.
 
     Raises:
-        ValueError: the file cannot be read or has an invalid line. The message never quotes the content.
+        ValueError: the file cannot be read, has an invalid line, or exceeds `MAX_LENGTH`.
+            The message never quotes the content.
     """
     # `dotenv_values` would skip an invalid line, and does not expand as Compose does.
     from dotenv import parser  # noqa: PLC0415 - most commands read no such file
 
     try:
-        text = path.read_text(encoding="utf-8")
+        text = path.read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(
             f"{path} cannot be read: {getattr(error, 'strerror', 'it is not UTF-8 text')}"
         ) from None
     values: dict[str, str] = {}
-    for name, value, (source, line), is_invalid in parser.parse_stream(io.StringIO(text)):
+    known, length = ChainMap(values, dict(earlier), os.environ), 0
+    lines = io.StringIO(_ASSIGNMENT.sub(r"\1=\2", text))  # python-dotenv knows only `=`
+    for name, value, (source, line), is_invalid in parser.parse_stream(lines):
         number = line + source.removesuffix(source.lstrip()).count("\n")  # ``source`` starts with blank lines
         if is_invalid or "\0" in source:
             raise ValueError(f"{path}:{number}: invalid line: write NAME=value")
@@ -74,7 +97,12 @@ def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
         escapes = {"'": (r"\\", r"\\\\"), '"': (r"\$", "$$")}.get(quote, ("", ""))
         escaped = "".join(escapes[1] if part == escapes[0] else part for part in re.split(r"(\\.)", source))
         decoded = f"${name}" if value is None else next(parser.parse_stream(io.StringIO(escaped))).value or ""
-        values[name] = decoded if quote == "'" else expand(decoded, {**os.environ, **earlier, **values})
+        values[name] = decoded if quote == "'" else expand(decoded, known)
+        length += len(values[name])
+        if length > MAX_LENGTH or _TOO_LONG in values[name]:
+            raise ValueError(
+                f"{path}:{number}: {name} is too long: a file may have {MAX_LENGTH:,} characters of values"
+            )
         if UNKNOWN in values[name]:  # Compose would drop that part of a password, and python-dotenv keep it
             raise ValueError(
                 f"{path}:{number}: {name} refers to an unset variable: set it, or use single quotes for a `$`"

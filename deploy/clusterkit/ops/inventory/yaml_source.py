@@ -20,6 +20,8 @@ _VAULT_HEADER = "$ANSIBLE_VAULT;"
 _OCTAL = re.compile(r"[-+]?0[0-7_]+")
 #: libyaml's parser, if PyYAML was built with it, is ten times faster.
 _Loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+#: The most keys and values in a file, and the deepest nesting. An alias counts as what it stands for.
+MAX_VALUES, MAX_DEPTH = 200_000, 100
 
 
 class Position(NamedTuple):
@@ -74,17 +76,53 @@ def read(file: Path, *, as_text: bool = False) -> Document:
         return Document(file, problems=(Problem(Position(file), (), f"cannot be read: {reason}"),))
     if text.startswith(_VAULT_HEADER):
         return Document(file, encrypted=True)
-    loader = _Loader(text)
     try:
-        node = loader.get_single_node()
+        if problem := past_limit(file, text):
+            return Document(file, problems=(problem,))
+        node = yaml.compose(text, _Loader)
     except yaml.YAMLError as error:
         return Document(file, problems=(_syntax_problem(file, error),))
-    finally:
-        loader.dispose()
     builder = _Builder(file, as_text=as_text)
     builder.positions[()] = Position(file)
     data = None if node is None else builder.build(node, ())
     return Document(file, data, builder.positions, tuple(builder.problems), tags=builder.tags)
+
+
+def past_limit(file: Path, text: str | bytes) -> Problem | None:
+    """Return a problem if ``text`` exceeds `MAX_VALUES` or `MAX_DEPTH`. Raise `yaml.YAMLError` if invalid.
+
+    This reads the parser's events, so it neither recurses nor expands an alias.
+    """
+    values = 0
+    anchors: dict[str | None, tuple[int, int] | None] = {}  # -> values and depth, or None while it is open
+    opened: list[tuple[str | None, int]] = []  # each collection's anchor, and the values before it
+    deepest = [0]  # the levels below the document, and below each open collection
+    for event in yaml.parse(text, _Loader):
+        message, depth = "", 0
+        if isinstance(event, yaml.CollectionStartEvent):
+            opened.append((event.anchor, values))
+            deepest.append(0)
+            anchors[event.anchor] = None
+            values += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, before = opened.pop()
+            depth = deepest.pop() + 1
+            anchors[anchor] = (values - before, depth)
+        elif isinstance(event, yaml.ScalarEvent):
+            values += 1
+        elif isinstance(event, yaml.AliasEvent):
+            if size := anchors.get(event.anchor, (1, 0)):
+                values, depth = values + size[0], size[1]
+            else:
+                message = "contains an alias of itself"
+        deepest[-1] = max(deepest[-1], depth)
+        if len(opened) + depth > MAX_DEPTH:
+            message = f"is nested more than {MAX_DEPTH} levels deep"
+        elif values > MAX_VALUES:
+            message = f"has more than {MAX_VALUES:,} values, if each alias counts as what it stands for"
+        if message:
+            return Problem(Position(file, event.start_mark.line + 1), (), message)
+    return None
 
 
 def format_path(path: KeyPath) -> str:
@@ -129,21 +167,10 @@ class _Builder:
         self.tags: dict[KeyPath, str] = {}
         self.problems: list[Problem] = []
         self._scalars = yaml.constructor.SafeConstructor()
-        self._open: list[yaml.Node] = []
 
     def build(self, node: yaml.Node, path: KeyPath) -> Any:
         self.positions.setdefault(path, self._position(node))
         self.tags[path] = node.tag
-        if any(node is parent for parent in self._open):
-            self._report(node, path, "contains an alias of itself")
-            return None
-        self._open.append(node)
-        try:
-            return self._value(node, path)
-        finally:
-            self._open.pop()
-
-    def _value(self, node: yaml.Node, path: KeyPath) -> Any:
         if not self._as_text and not node.tag.startswith(_STANDARD_TAGS):
             return Tagged(node.tag)
         if isinstance(node, yaml.MappingNode):

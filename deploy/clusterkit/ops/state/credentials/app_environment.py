@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import yaml
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.inventory import env_files
+from clusterkit.ops.inventory import env_files, yaml_source
 from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
 from clusterkit.ops.state.credentials import flower_certificate, keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
@@ -235,6 +235,8 @@ def _read_secrets_file(path: Path, cluster: Cluster) -> dict[str, Any]:
     elif mode & _READABLE_BY_OTHERS:
         raise ValueError(f"other users on this machine can read {path}: chmod 600 {path}")
     try:
+        if problem := yaml_source.past_limit(path, stored):
+            raise ValueError(f"{path}:{problem.position.line}: {problem.message}")
         content = yaml.safe_load(stored)
     except (yaml.YAMLError, UnicodeDecodeError):
         content = None
