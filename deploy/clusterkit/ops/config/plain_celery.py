@@ -32,6 +32,7 @@ _COPIED: Final = (
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("compat/app/refusals", "contract/app_queues", "contract/notices"),
     *("contract/masking", "contract/hidden_arguments", "contract/secret_patterns", "contract/secret_values"),
+    "contract/previews",
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),
 )
