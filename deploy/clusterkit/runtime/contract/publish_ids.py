@@ -66,7 +66,11 @@ def succeeded(request: Any, result: Any) -> bool:
 def supersedes(request: Any, result: Any) -> bool:
     """Return whether ``request`` is a newer call than the call that stored ``result`` under its task id.
 
-    A retry is not a newer call. Return False if the send time of either call is unknown.
+    A retry is not a newer call, nor is a second copy of a successful step from the same parent task. Return
+    False if the send time of either call is unknown.
     """
+    parent = request.get("parent_id")
+    if parent and parent == result.get("parent_id") and result.get("status") == states.SUCCESS:
+        return False
     new, old = called_at(request), called_at(result)
     return new is not None and old is not None and new > old

@@ -5,6 +5,7 @@ Celery sends a retry before it stores RETRY, so the retry can finish first. RETR
 The attempts of one call are ordered by their publish times, which increase whatever the clocks say
 (`publish_ids.publish_time`). Celery's count of retries is not enough, because task code can reset it.
 Different calls with the same task id are not ordered, except that a success yields only to a newer call.
+A call from the same parent task is not newer: a step that runs twice sends its next step twice.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBac
 #: Result fields, omitted if 0: the earlier deliveries of the message, and how often the task was replaced.
 _DELIVERY: Final = "clusterkit-delivery"
 _NESTING: Final = "clusterkit-nesting"
+#: Only compared, not stored: the SHA-1 digest of `parent_id`, which may have any length.
+_PARENT: Final = "clusterkit-parent"
 _COMPARED: Final = ("status", "retries", SENT, FIRST_SENT, _DELIVERY, _NESTING)
 
 _KEPT, _STORED, _UNREADABLE = 0, 1, 2
@@ -28,19 +31,22 @@ _KEPT, _STORED, _UNREADABLE = 0, 1, 2
 _SCRIPT: Final = f"""
 local finished = {{SUCCESS = true, FAILURE = true, REVOKED = true}}
 local function call(meta) return tonumber(meta['{FIRST_SENT}']) or tonumber(meta['{SENT}']) end
+local function parent(meta)
+  return meta['{_PARENT}'] or type(meta.parent_id) == 'string' and redis.sha1hex(meta.parent_id)
+end
 
 local function is_outdated(new, old)
   local function lead(field) return (tonumber(new[field]) or 0) - (tonumber(old[field]) or 0) end
-  if old.status == 'SUCCESS' then return not (call(new) and call(old) and call(new) > call(old)) end
+  if old.status == 'SUCCESS' then
+    local is_duplicate = parent(new) and parent(new) == parent(old)
+    return is_duplicate or not (call(new) and call(old) and call(new) > call(old))
+  end
   if not call(new) or call(new) ~= call(old) then
     -- The retry was replaced by another task, or the first message came from a producer without clusterkit.
     local is_overtaken = lead('{_NESTING}') < 0 or not call(new) and lead('retries') < 0
     return new.status == 'RETRY' and finished[old.status] and is_overtaken
   end
-  if lead('{SENT}') ~= 0 then
-    -- The publish time of a retry from 1.0.0rc2 can decrease.
-    return lead('{SENT}') < 0 and not (finished[new.status] and lead('retries') > 0)
-  end
+  if lead('{SENT}') ~= 0 then return lead('{SENT}') < 0 end
   return finished[old.status] and not finished[new.status] and lead('{_DELIVERY}') < 0
 end
 
@@ -94,7 +100,10 @@ def _evaluate(backend: ReplicatedBackend, arguments: list[bytes]) -> int:
 
 
 def _compared(meta: dict[str, Any] | None) -> bytes:
-    return json.dumps({name: meta[name] for name in _COMPARED if meta and name in meta}, default=str).encode()
+    fields: dict[str, Any] = {name: meta[name] for name in _COMPARED if meta and name in meta}
+    if meta and isinstance(parent := meta.get("parent_id"), str):
+        fields[_PARENT] = _digest(parent.encode(errors="replace")).decode()
+    return json.dumps(fields, default=str).encode()
 
 
 def _digest(value: bytes) -> bytes:

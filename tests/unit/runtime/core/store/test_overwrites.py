@@ -77,8 +77,22 @@ def test_a_replay_or_a_reused_id_is_stored_whatever_its_clock(backend: Any, stat
         assert last_of(backend, (THIRD, "FAILURE"), (call, state)) == 1, call
 
 
-def test_the_failure_of_a_retry_from_the_previous_version_is_stored(backend: Any) -> None:
-    assert last_of(backend, (FIRST, "RETRY"), (SECOND | {SENT: 1.0}, "FAILURE")) == 1
+@pytest.mark.parametrize("size", [1, 80_000])
+def test_a_second_copy_of_a_step_does_not_overwrite_its_success(backend: Any, size: int) -> None:
+    task_id, result = str(uuid.uuid4()), "x" * size
+
+    def request(sent: float, parent: str) -> Context:
+        return Context({SENT: sent}, id=task_id, parent_id=parent)
+
+    backend.store_result(task_id, result, "SUCCESS", request=request(1.0, "previous step"))
+    for state in UNSUCCESSFUL:
+        outcome = ValueError() if state in states.EXCEPTION_STATES else None
+        backend.store_result(task_id, outcome, state, request=request(2.0, "previous step"))
+    stored = backend.get_task_meta(task_id, cache=False)
+    assert (stored["status"], stored["result"]) == ("SUCCESS", result)
+    assert not publish_ids.supersedes(request(2.0, "previous step"), stored), "nor does its dead letter"
+    backend.store_result(task_id, ValueError(), "FAILURE", request=request(3.0, "another task"))
+    assert backend.get_task_meta(task_id, cache=False)["status"] == "FAILURE"
 
 
 @pytest.mark.parametrize("state", ["PROGRESS", "RETRY"])
