@@ -83,7 +83,7 @@ EFFECTS = {
     "imports": r"result usual\.environment\.1 result\.colorsys: true",
     "include": r"result usual\.environment\.1 result\.wave: true",
     "result_cache_max": r"caller usual\.cached 0: true",
-    "result_chord_expires": r"expiry usual\.unfinished\.header\.s hours: 12",
+    "result_chord_expires": r"expiry usual\.unfinished\.header\.s hours: (12|180)",
     "result_chord_join_timeout": r"expiry usual\.chords\.header\.c hours: 6",
     "result_compression": r"result rare\.success\.1 compressed: true",
     "result_extended": r"result usual\.success\.1 args: \[\[\[1\]\]\]",

@@ -4,21 +4,29 @@ A plan is JSON, so that a task can carry its replacement:
 
     ["task", NAME, ENDING, HAS_ERRBACK]    ["replace", NAME, PLAN]    ["chord", [PLAN, ...], PLAN]
     ["group", [PLAN, ...]]                 ["chain", [PLAN, ...]]     ["|", [PLAN, ...]]
+
+Each workflow is sent for its own tenant, which signals carry in a header. A run for another tenant records
+that as an extra input.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import operator
 import os
 import zlib
+from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, chain, chord, group
+from celery import Celery, chain, chord, group, signals
 
 SUCCEEDS, RETRIES, FAILS, GIVES_UP = ENDINGS = ("succeeds", "retries", "fails", "gives up")
+#: The name of the workflow that is being sent or run.
+_tenant = ContextVar("tenant", default="public")
 
 
 class PlannedError(Exception):
@@ -56,7 +64,21 @@ def errback(app: Celery, name: str) -> Any:
     return app.signature("errback", kwargs={"name": name})
 
 
+def _pass_on(headers: dict[str, Any], **_: Any) -> None:
+    headers["tenant"] = _tenant.get()
+
+
+def _enter(task: Any, **_: Any) -> None:
+    _tenant.set(task.request.get("tenant", "public"))
+
+
+def _leave(**_: Any) -> None:
+    _tenant.set("public")
+
+
 def _record(name: str, inputs: list[str]) -> None:
+    if _tenant.get() != name.removesuffix(" errback").partition(".")[0]:
+        inputs = [*inputs, f"the tenant {_tenant.get()}"]
     with Path(os.environ["RUNS"]).open("a") as runs:
         runs.write(json.dumps([name, inputs]) + "\n")
 
@@ -76,6 +98,24 @@ def _errback(_task_id: Any = None, *, name: str) -> None:
     _record(f"{name} errback", [])
 
 
+def _carry_tenant() -> None:
+    """Connect the receivers that carry the tenant. They affect every app in this process."""
+    signals.before_task_publish.connect(_pass_on)
+    signals.task_prerun.connect(_enter)
+    signals.task_postrun.connect(_leave)
+
+
+@contextlib.contextmanager
+def sending(name: str) -> Iterator[None]:
+    """Send what the block sends for the tenant of the workflow ``name``."""
+    _carry_tenant()
+    token = _tenant.set(name)
+    try:
+        yield
+    finally:
+        _tenant.reset(token)
+
+
 def register(target: Celery) -> Celery:
     """Register the tasks with the app ``target``, and return it."""
     target.task(name="step", bind=True, shared=False, throws=(PlannedError,))(_step)
@@ -84,3 +124,5 @@ def register(target: Celery) -> Celery:
 
 
 app = register(Celery("workflowsapp", set_as_current=False))
+if "RUNS" in os.environ:  # in a worker, not while tests are collected
+    _carry_tenant()

@@ -78,7 +78,7 @@ def test_a_chain_of_three_groups_can_be_frozen_and_sent_twice(worker: Worker, is
     signature = workflowsapp.build(worker.app, workflow.plan)
     frozen = signature.freeze() if is_frozen else None
     for _ in range(2):
-        with frames.captured(worker.app) as waiting:
+        with frames.captured(worker.app) as waiting, workflowsapp.sending(workflow.name):
             result = signature.delay()
             worker.drain(waiting)
         assert [member.result for member in frozen or result] == workflow.results

@@ -71,6 +71,7 @@ REPORTED = {
         r'flower rare.rate.2 (eta: - -> |state: "RECEIVED" -> "DEFERRED")',
         r"(flower|times) \w+\.(chains.skipped|failed_chord.body|ignored.2|revoked.1) \w+: - -> ",
     ],
+    (PAGE, "idle chords"): [r"expiry \w+\.unfinished\.header\.[djs] hours: 12 -> 180$"],
     (PAGE, "Ignore"): [r"(result|expiry) \w+\.ignored.2 \S+: - -> "],
     (PAGE, "hard time limit"): [
         (

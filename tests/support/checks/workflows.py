@@ -138,7 +138,8 @@ class Workflow:
         signature = workflowsapp.build(app, self.plan)
         if self.has_errback:
             signature.link_error(workflowsapp.errback(app, self.name))
-        self.ids = [*_ids(signature.apply_async())]
+        with workflowsapp.sending(self.name):
+            self.ids = [*_ids(signature.apply_async())]
 
     def problems(self, app: Celery, runs: Runs, *, may_repeat: bool) -> Iterator[str]:
         """Yield each difference from the model. With ``may_repeat``, a task may run more than once."""
@@ -151,6 +152,8 @@ class Workflow:
         for errback, must_run in self.errbacks.items():
             if must_run != (errback in runs):
                 yield f"{errback} {'did not run' if must_run else 'ran'}"
+            if strays := [inputs for inputs in runs.get(errback, ()) if inputs]:
+                yield f"{errback} ran with {strays[0]}"
         stored = app.backend.mget([app.backend.get_key_for_task(task_id) for task_id in self.ids])
         metas = [json.loads(value) if value else {"status": states.PENDING} for value in stored]
         if unfinished := {meta["status"] for meta in metas} - states.READY_STATES:

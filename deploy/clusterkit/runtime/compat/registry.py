@@ -259,6 +259,29 @@ PATCHES: Final = (
         evidence=("celery/celery#2482",),
     ),
     Patch(
+        "results.added_members:patch_add_to_chord",
+        fixes="A redelivered task adds its members to its chord again, so the body gets their results twice,"
+        " or never runs.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=("celery.app.task:Task.add_to_chord(self, sig, lazy)",),
+        test="test_a_redelivered_task_adds_its_members_to_the_chord_once",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
+        "worker.prerun:patch_prerun",
+        fixes="Celery only logs an error in a receiver of `task_prerun`, so `clusterkit.errbacks` would work"
+        " on a task's behalf without that task's context.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=(
+            "celery.app.trace:send_prerun",
+            "celery.utils.dispatch:Signal._live_receivers(self, sender)",
+        ),
+        test="test_error_callbacks_do_not_run_if_the_context_cannot_be_restored",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.tracer:patch_tracer_builder",
         fixes="A failing task can kill its process, thread or greenlet.",
         versions="Celery 5.7",

@@ -22,7 +22,7 @@ class Record(NamedTuple):
     is_ordered: bool
     request: dict[str, Any]
     message: dict[str, Any]
-    """The arguments of the task `workflow.ERRBACKS`: a counted header task, and the serialized body."""
+    """The arguments of the task `workflow.ERRBACKS`: a counted header task with its context, and the body."""
     parameters: str | None = None
     """The header task's `parameters.HEADER`."""
 

@@ -36,14 +36,14 @@ from clusterkit.runtime.contract import attempts, counters, masking, notices, pa
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store import backend as results
-from clusterkit.runtime.core.store import periodic_runs, rejections, settled
+from clusterkit.runtime.core.store import periodic_runs, rejections, settled, task_context
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
 from clusterkit.runtime.worker import reconciler
 from clusterkit.runtime.worker.receive import validation
+from clusterkit.runtime.worker.settle.republish import DeliveredTooOftenError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -81,7 +81,6 @@ _REQUEST_FIELDS: Final = (
 )
 #: The index of the `channel` argument of the executor task (`core.builtin.calls`).
 _CHANNEL: Final = 2
-#: The request fields that an errback can read.
 #: RabbitMQ's dead-letter reason -> the text that the caller gets.
 _REASONS: Final = {
     "rejected": "rejected by the worker",
@@ -110,6 +109,7 @@ class Notification:
     fingerprint: str
     """The key of the rejection record that the worker stored."""
     death: settled.Death
+    context: task_context.TaskContext
 
     @classmethod
     def of(cls, message: amqp.Message) -> Notification | None:
@@ -139,6 +139,7 @@ class Notification:
             x_death.times(headers),
             rejections.fingerprint(rejections.as_received(message)),
             settled.Death(request.id, x_death.identity(request.id, headers), x_death.times(headers)),
+            task_context.TaskContext.of({**headers, "task": request.task}),
         )
 
     @property
@@ -190,11 +191,7 @@ class Backend(results.Backend):
         This process does not import the app's code, so it sends a built-in task to the failed task's queue.
         """
         del traceback
-        errbacks.send(self, request, exc, queue=_current.queue)
-
-    def send_chord_body(self, *_: Any) -> bool:
-        """Leave the chord to the reconciler, because this process lacks the app's routes and serializers."""
-        raise OperationalError("only a worker can send the body")
+        task_context.send_errbacks(self, request, exc, queue=_current.queue)
 
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
         """Return Celery's result metadata, plus the number of times that the task was dead-lettered."""
@@ -239,21 +236,40 @@ def _delegate(app: Celery, notification: Notification, message: amqp.Message, er
 
     Unlike this process, a worker has the app's own result backend and serializers.
     """
-    request, body = notification.request, bytes(message.body or b"")
-    names = (*errbacks.FIELDS, "chain", "chord", "group_index", "ignore_result")
-    fields = {name: request.get(name) for name in names} | {"delivery_info": {}}
-    headers = message.headers or {}
+    names = (*task_context.FIELDS, "chain", "chord", "group_index", "ignore_result")
+    fields = {name: notification.request.get(name) for name in names} | {"delivery_info": {}}
+    details = _details(notification, message, with_body=not _is_json(message))
+    arguments = (fields, app.backend.prepare_exception(error), details)
+    task_context.send_stand_in(app, notification.context, arguments, queue=notification.queue)
+
+
+def _has_run_out_of_deliveries(notification: Notification, rejection: rejections.Rejection | None) -> bool:
+    """Return whether a task of the app was redelivered too often, by the broker's count or a worker's."""
+    by_worker = bool(rejection and rejection.kind == DeliveredTooOftenError.__name__)
+    is_builtin = notification.request.task.startswith("clusterkit.")
+    return (notification.reason == "delivery_limit" or by_worker) and not is_builtin
+
+
+def _signal_failure(app: Celery, notification: Notification, message: amqp.Message, error: Exception) -> None:
+    """Make a worker send `task_failure`, which Celery omits for each delivery that it requeues."""
+    fields = {name: notification.request.get(name) for name in task_context.FIELDS}
+    # This process cannot decode every argument, so the worker takes them from the body.
+    fields |= {"args": None, "kwargs": None, "errbacks": [], "delivery_info": {}}
+    fields[errbacks.SIGNAL] = _details(notification, message, with_body=True)
+    arguments = (fields, app.backend.prepare_exception(error))
+    task_context.send_stand_in(app, notification.context, arguments, queue=notification.queue)
+
+
+def _details(notification: Notification, message: amqp.Message, *, with_body: bool) -> dict[str, Any]:
+    """Return the description of a dead-lettered ``message`` that `errbacks` takes."""
+    body, headers = bytes(message.body or b""), message.headers or {}
     custom = headers.get(PROPERTIES) if _is_valid(PROPERTIES, headers.get(PROPERTIES)) else None
-    details = {
+    return {
         "state": notification.state,
-        "body": "" if _is_json(message) or len(body) > _MAX_DELEGATED else base64.b64encode(body).decode(),
+        "body": base64.b64encode(body).decode() if with_body and len(body) <= _MAX_DELEGATED else "",
         "headers": {"compression": headers.get("compression"), PROPERTIES: custom},
         **{name: message.properties.get(name) for name in ("content_type", "content_encoding")},
     }
-    arguments = (fields, app.backend.prepare_exception(error), details)
-    app.send_task(
-        ERRBACKS, arguments, queue=notification.queue, argsrepr=f"({request.id!r},)", ignore_result=True
-    )
 
 
 class _Current(threading.local):
@@ -292,6 +308,11 @@ class Notifier:
         notification = Notification.of(message)
         if notification is None:
             return
+        scope = task_context.Scope(notification.context, notification.request, is_restored=False)
+        with task_context.entered(scope):
+            self._end(notification, message)
+
+    def _end(self, notification: Notification, message: amqp.Message) -> None:
         request, backend = notification.request, self._app.backend
         request.hostname = self._node
         _current.queue, _current.times = notification.queue, notification.times
@@ -309,6 +330,8 @@ class Notifier:
                 _delegate(self._app, notification, message, error)
             else:
                 internals.fail_dependents(backend, request, error, notification.state)
+            if _has_run_out_of_deliveries(notification, rejection):
+                _signal_failure(self._app, notification, message, error)
             self._report(notification, error, rejection)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
         else:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import threading
 from collections.abc import Iterator
+from datetime import datetime
+from decimal import Decimal
 from typing import Any
 
 import pytest
-from celery import uuid
+from celery import signals, uuid
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 from kombu.exceptions import OperationalError
@@ -18,9 +21,10 @@ from clusterkit.runtime.compat import versions
 from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
-from clusterkit.runtime.core.store import chord_state
+from clusterkit.runtime.core.store import chord_state, task_context
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.worker import reconciler
+from clusterkit.runtime.worker.reconciler import Activity
 from tests.support.servers.resultstore import Store, running, wait_until
 
 
@@ -33,6 +37,8 @@ class Chord:
         self.errors: list[BaseException] = []
         self.ended: list[Any] = []
         self.requests = 0
+        #: The headers of the latest request.
+        self.headers: dict[str, Any] = {}
         self.admin.flushdb()
         errbacks.register(self.app)
 
@@ -55,14 +61,18 @@ class Chord:
             raise self.errors.pop(0)
         self.ended.append(args[0])
 
-    def run_request(self, name: str, args: Any, **_: Any) -> None:
+    def run_request(self, name: str, args: Any, headers: dict[str, Any], **_: Any) -> None:
         assert name == ERRBACKS
         self.requests += 1
+        self.headers = headers
         self.app.tasks[name].apply(args, throw=True)
 
-    def count(self, index: int, backend_class: Any = None) -> None:
-        request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
+    def count(self, index: int, backend_class: Any = None, **headers: Any) -> None:
+        request = Context(headers, id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
         (backend_class or type(self.backend)).on_chord_part_return(self.backend, request, "SUCCESS", index)
+
+    def reconcile(self, activity: Activity = Activity.QUIET) -> None:
+        reconciler.reconcile(self.backend, lambda: activity)
 
     def reconcile_later(self) -> None:
         """Reconcile as if the chord's time had come, and any claim had expired."""
@@ -70,7 +80,7 @@ class Chord:
         if self.admin.get(claim) != "done":
             self.admin.delete(claim)
         self.admin.zadd(chord_records.INDEX, {self.id: 1}, xx=True)
-        reconciler.reconcile(self.backend)
+        self.reconcile()
         assert not self.admin.exists(chord_records.INDEX, chord_records.key(self.id))
 
 
@@ -135,19 +145,68 @@ def test_a_body_that_waits_for_the_broker_keeps_its_claim(chord: Chord) -> None:
     sender.start()
     wait_until("the chord is claimed", lambda: chord.admin.expire(claim, 600))
     wait_until("the claim is renewed", lambda: 0 < chord.admin.ttl(claim) <= chord_state.CLAIM_EXPIRES)
-    reconciler.reconcile(chord.backend)
+    chord.reconcile()
     confirmed.set()
     sender.join()
     assert (chord.requests, chord.admin.exists(chord_records.INDEX)) == (0, 0)
 
 
-def test_an_idle_chord_fails_only_when_its_count_is_about_to_expire(chord: Chord) -> None:
-    reconciler.reconcile(chord.backend)
+def test_an_idle_chord_fails_only_when_its_count_has_expired(chord: Chord) -> None:
+    chord.reconcile()
     assert chord.ended == []
     chord.reconcile_later()
     chord.count(1)
     (error,) = chord.ended
     assert error.startswith("1 of the chord's header tasks had not finished")
+
+
+@pytest.mark.parametrize("activity", [Activity.PAUSED, Activity.BUSY, Activity.UNKNOWN])
+def test_an_idle_chord_waits_while_its_tasks_may_still_run(chord: Chord, activity: Activity) -> None:
+    chord.admin.zadd(chord_records.INDEX, {chord.id: 1})
+    chord.reconcile(activity)
+    assert bool(chord_records.due(chord.admin)) == (activity is Activity.UNKNOWN)
+    chord.count(1)
+    assert chord.ended == [[0, 1]]
+
+
+@pytest.mark.parametrize(("activity", "errors"), [(Activity.PAUSED, 0), (Activity.BUSY, 1)])
+def test_after_another_week_only_a_pause_keeps_an_idle_chord(
+    chord: Chord, activity: Activity, errors: int
+) -> None:
+    chord.admin.set(f"{chord_records.key(chord.id)}:idle:1", chord.admin.time()[0] - chord_state.KEPT)
+    chord.admin.zadd(chord_records.INDEX, {chord.id: 1})
+    chord.reconcile(activity)
+    assert len(chord.ended) == errors
+
+
+def test_a_body_that_needs_a_context_is_left_to_a_stand_in_with_the_headers(chord: Chord) -> None:
+    headers = {"tenant": "acme", "since": datetime(2026, 1, 1), "rate": Decimal("0.5")}  # noqa: DTZ001 - as in AMQP
+    chord.count(1, **headers)
+    assert chord.ended == []
+    chord.reconcile()
+    assert chord.ended == [[0, 1]]
+    assert chord.headers.items() >= headers.items()
+
+
+@pytest.mark.parametrize("has_hooks", [False, True])
+def test_a_record_without_headers_sends_the_body_only_if_the_app_restores_nothing(
+    chord: Chord, *, has_hooks: bool
+) -> None:
+    """1.0.0rc3 writes such records."""
+
+    def restore(**_: Any) -> None:
+        pass
+
+    if has_hooks:
+        signals.task_prerun.connect(restore)
+    chord.errors = [OperationalError("no confirm")]
+    chord.count(1)
+    record = json.loads(str(chord.admin.get(chord_records.key(chord.id))))
+    del record["request"][task_context.FIELD]
+    chord.admin.set(chord_records.key(chord.id), json.dumps(record))
+    chord.reconcile_later()
+    assert chord.ended == ([] if has_hooks else [[0, 1]])
+    assert ("send the chord again" in str(chord.backend.get_result(chord.body.id))) == has_hooks
 
 
 def test_a_chord_that_was_sent_again_is_not_taken_for_idle(chord: Chord) -> None:

@@ -25,9 +25,14 @@ def guarded(task: Any, request: Any, signature: Any) -> Any:
     """Return ``signature``, the body that ``task`` sends for ``request``, with a ``delay`` that keeps it."""
     body: Any = maybe_signature(signature, app=task.app)
 
+    # Outside the header task's run, Celery cannot tell the parent, by which `store.overwrites` knows a copy.
+    parent_id = request.parent_id if task.name == ERRBACKS else request.id
+    is_own_run = task.name != ERRBACKS and task.app.current_worker_task
+    options = {} if is_own_run else {"parent_id": parent_id, "root_id": request.root_id}
+
     def delay(results: Any) -> Any:
         try:
-            return body.apply_async((results,))
+            return body.apply_async((results,), **options)
         except Exception as error:
             stays_due = isinstance(error, INTERRUPTIONS) and isinstance(task.app.backend, ChordBackend)
             if task.app.conf.get("clusterkit_cluster_file") and not stays_due:

@@ -13,22 +13,28 @@ from typing import Any, Final
 from celery import uuid
 
 from clusterkit.runtime.contract import chord_records
+from clusterkit.runtime.core.store import task_context
 
 #: The suffixes of a group's key: outcomes, added members, size, counted members, claim, and our own error.
 SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c", ".e")
+#: The suffix of the set of the ids that `ADD` has added.
+MEMBERS: Final = ".a"
 #: Seconds for which a claim outlives its process. That is longer than a failover of the store takes.
 CLAIM_EXPIRES: Final = 15
-#: Seconds for which a due chord waits for a node.
-_KEPT: Final = 7 * 86_400
+#: Seconds for which a due chord waits for a node, and an idle one for a busy cluster.
+KEPT: Final = 7 * 86_400
 
 _SHARED: Final = f"""
 local outcomes, added, size, counted, claim, failure, saved, record, index = unpack(KEYS)
 local group, is_ordered, token = ARGV[1], ARGV[2] == '1', ARGV[3]
+local members = saved .. '{MEMBERS}'
 local function now() return tonumber(redis.call('TIME')[1]) end
 local function expire(seconds, ...)
   for _, key in ipairs(tonumber(seconds) > 0 and {{...}} or {{}}) do redis.call('EXPIRE', key, seconds) end
 end
-local function keep(seconds) expire(seconds, outcomes, added, size, counted, failure, saved, record) end
+local function keep(seconds)
+  expire(seconds, outcomes, added, members, size, counted, failure, saved, record)
+end
 local function missing()
   local more, total, reason = unpack(redis.call('MGET', added, size, failure))
   if reason then return 0 elseif not total then return math.huge end
@@ -36,7 +42,7 @@ local function missing()
   return total + (more or 0) - (finished or redis.call('LLEN', outcomes))
 end
 local function fail(reason)
-  redis.call('SET', failure, reason, 'EX', {_KEPT})
+  redis.call('SET', failure, reason, 'EX', {KEPT})
   redis.call('DEL', size)
 end
 local function forget()
@@ -47,10 +53,10 @@ end
 #: The replies of `COUNT`. After `NEEDS_RECORD`, nothing is written: repeat the call with the record.
 NEEDS_RECORD, COUNTED, REPEATED, CLAIMED = range(4)
 #: Stores a result, counts its task once, and claims a due chord. Only the first claim is the plain token.
-#: An open chord becomes due shortly before its count expires, while its keys still prove that it is open.
+#: An open chord becomes idle after its lifetime. Its keys last longer, to prove that it is still open.
 COUNT: Final = f"""{_SHARED}
 local member, score, outcome, result, result_expires, publishes = unpack(ARGV, 4)
-local expires, saved_expires, text = unpack(ARGV, 10)
+local expires, text = unpack(ARGV, 10)
 local holder, left = redis.call('GET', claim), missing()
 local is_new = holder ~= 'done' and left > 0 and outcome ~= ''
 is_new = is_new and redis.call('SISMEMBER', counted, member) == 0
@@ -66,19 +72,26 @@ if is_new then
   else redis.call('RPUSH', outcomes, outcome) end
   redis.call('SADD', counted, member)
 end
-if text and (is_new or redis.call('EXISTS', record) == 0) then redis.call('SET', record, text) end
+if text and (is_new or not (redis.call('GET', record) or ''):find('"{task_context.FIELD}"', 1, true)) then
+  redis.call('SET', record, text)
+end
 if left > 1 or missing() > 0 then
-  expire(expires, outcomes, added, size, counted, record)
-  expire(saved_expires, saved)
-  redis.call('ZADD', index, expires == '0' and '+inf' or now() + expires - math.min(expires / 5, 300), group)
+  if expires ~= '0' then keep(expires + {KEPT}) end
+  redis.call('ZADD', index, expires == '0' and '+inf' or now() + expires, group)
   return is_new and {COUNTED} or {REPEATED}
 end
-if expires ~= '0' then keep(math.max(expires, {_KEPT})) end
+if expires ~= '0' then keep(math.max(expires, {KEPT})) end
 redis.call('ZADD', index, 'LT', now(), group)
 if not holder then redis.call('SET', claim, is_new and token or token .. '+', 'EX', {CLAIM_EXPIRES}) end
 return (not holder or holder == token or holder == token .. '+') and {CLAIMED} or {COUNTED}
 """
 COUNT_DIGEST: Final = hashlib.sha1(COUNT.encode(), usedforsecurity=False).hexdigest().encode()
+#: Adds a member to a chord that is not closed, once for each id.
+ADD: Final = f"""{_SHARED}
+if redis.call('GET', claim) == 'done' or redis.call('SADD', members, ARGV[4]) == 0 then return end
+redis.call('INCRBY', added, 1)
+if ARGV[5] ~= '0' then expire(ARGV[5] + {KEPT}, added, members) end
+"""
 #: Replaces one outcome of an open chord with another.
 REPLACE: Final = f"""{_SHARED}
 local earlier, later, score = unpack(ARGV, 4)
@@ -93,6 +106,11 @@ local holder = redis.call('GET', claim)
 if holder == token or holder == token .. '+' then expire({CLAIM_EXPIRES}, claim)
 elseif not holder and missing() <= 0 then redis.call('SET', claim, token .. '+', 'EX', {CLAIM_EXPIRES}) end
 """
+#: Gives up a claim under which nothing was sent.
+RELEASE: Final = f"""{_SHARED}
+local holder = redis.call('GET', claim)
+if holder == token or holder == token .. '+' then redis.call('DEL', claim) end
+"""
 #: Records an error and returns 1, unless another process has claimed the chord and may have sent the body.
 FAIL: Final = f"""{_SHARED}
 if redis.call('GET', claim) ~= token then return 0 end
@@ -106,27 +124,43 @@ local holder = redis.call('GET', claim) or token
 if holder ~= token and holder ~= token .. '+' then return end
 forget()
 if missing() > 0 then return end
-redis.call('DEL', size, failure, unpack(has_failed == '1' and {{}} or {{outcomes, added, counted}}))
+redis.call('DEL', size, failure, members, unpack(has_failed == '1' and {{}} or {{outcomes, added, counted}}))
 expire(expires, outcomes, added, counted)
 expire(saved_expires, saved)
 redis.call('SET', claim, 'done', 'EX', done_expires)
 """
-#: Returns 1 if a worker should be asked to finish the chord. The next request is ARGV[5] seconds later.
+#: The replies of `RECONCILE`: do nothing, ask a worker to finish the chord, or repeat with an activity.
+LEAVE, ASK, IDLE = range(3)
+#: Seconds between two checks of an idle chord whose tasks may still run.
+_RECHECK: Final = 60
+#: The next request is ARGV[5] seconds later. ARGV[6] is the `worker.reconciler.Activity` of the cluster.
 #: Without a size or a count, a node of 1.0.0rc2 has closed the chord, or it has expired or started again.
 RECONCILE: Final = f"""{_SHARED}
 local since = redis.call('ZMSCORE', index, group)[1]
-if not since or tonumber(since) > now() then return 0 end
+if not since or tonumber(since) > now() then return {LEAVE} end
 local holder, left = redis.call('GET', claim), missing()
 if holder == 'done' or left == math.huge or redis.call('EXISTS', counted, record) < 2 then
   forget()
-  return 0
+  return {LEAVE}
 end
-if holder or not redis.call('SET', record .. ':asked', '', 'NX', 'EX', ARGV[5]) then return 0 end
+if holder then return {LEAVE} end
+if left > 0 and ARGV[6] == '' then return {IDLE} end
+if left > 0 and ARGV[6] ~= 'quiet' then
+  local waiting = record .. ':idle:' .. left
+  local began = ARGV[6] == 'busy' and tonumber(redis.call('GET', waiting)) or now()
+  if now() - began < {KEPT} then
+    redis.call('SET', waiting, began, 'EX', 3600)
+    keep({KEPT})
+    redis.call('ZADD', index, now() + {_RECHECK}, group)
+    return {LEAVE}
+  end
+end
+if not redis.call('SET', record .. ':asked', '', 'NX', 'EX', ARGV[5]) then return {LEAVE} end
 if left > 0 then
   fail(left .. ARGV[4])
-  keep({_KEPT})
+  keep({KEPT})
 end
-return 1
+return {ASK}
 """
 
 

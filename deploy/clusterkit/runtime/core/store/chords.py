@@ -27,7 +27,7 @@ from clusterkit.runtime.contract import masking, parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store import chord_state
+from clusterkit.runtime.core.store import chord_state, task_context
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
 
@@ -41,8 +41,16 @@ logger = get_logger("celery.backends.redis")
 INTERRUPTIONS: Final = (SoftTimeLimitExceeded, OperationalError, RedisError)
 #: The field of a request that is counted already, and only claims its chord.
 _RECOUNT: Final = "clusterkit_recount"
+_NO_HEADERS: Final = (
+    "a node of an earlier version was lost, and has not recorded the headers that the body needs;"
+    " send the chord again"
+)
 #: While a header task finishes: its result (key, value), unless that is stored already.
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
+
+
+class _NeedsStandInError(Exception):
+    """The body is due, but this code lacks its context. The reconciler sends a stand-in."""
 
 
 def _errbacks(body: Any) -> Any:
@@ -81,8 +89,14 @@ class ChordBackend(ReplicatedBackend):
                 ]
                 part.options["link_error"] = without_errbacks(callbacks, others)
         group_id = header_result_args[0]
-        self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in chord_state.SUFFIXES))
+        suffixes = (*chord_state.SUFFIXES, chord_state.MEMBERS)
+        self.client.delete(*(self.get_key_for_group(group_id, suffix) for suffix in suffixes))
         super().apply_chord(header_result_args, body, **options)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        """Make a chord wait for the task of ``result`` too, unless an earlier delivery has added that id."""
+        whole = ChordState(self, group_id, is_ordered=self.are_chords_ordered)
+        whole.run(chord_state.ADD, result.id, self.chord_lifetimes[0])
 
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, *args: Any, **options: Any
@@ -97,6 +111,27 @@ class ChordBackend(ReplicatedBackend):
             self._store_unstored()
         finally:
             _unstored.reset(token)
+
+    def mark_as_failure(
+        self,
+        task_id: str,
+        exc: Exception,
+        traceback: Any = None,
+        request: Any = None,
+        *args: Any,
+        **options: Any,
+    ) -> None:
+        """Store a task's failure, and end its workflow in the task's context."""
+        with task_context.acting_for(self.app, request):
+            super().mark_as_failure(task_id, exc, traceback, request, *args, **options)
+
+    def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
+        """Call the error callbacks of ``request``, or leave them to a stand-in that has their context."""
+        scope = task_context.scope.get()
+        if not scope or scope.is_restored:
+            super().call_errbacks(request, exc, traceback)
+        elif request.errbacks:
+            task_context.send_errbacks(self, request, exc, **task_context.route_from_worker(scope.request))
 
     def store_success(self, key: bytes, value: Any) -> None:
         """Store and publish a successful task's encoded result."""
@@ -116,13 +151,16 @@ class ChordBackend(ReplicatedBackend):
         if not (request.id and request.group):
             return
         whole = ChordState(self, request.group, is_ordered=self.are_chords_ordered)
-        if not self.count_chord_part(whole, request, state, result):
-            return
-        try:
-            with self._renewing(whole):
-                self._finish(whole, maybe_signature(request.chord, app=self.app))
-        except INTERRUPTIONS as error:
-            logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
+        with task_context.acting_for(self.app, request):
+            if not self.count_chord_part(whole, request, state, result):
+                return
+            try:
+                with self._renewing(whole):
+                    self._finish(whole, maybe_signature(request.chord, app=self.app))
+            except _NeedsStandInError:
+                whole.run(chord_state.RELEASE)
+            except INTERRUPTIONS as error:
+                logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
 
     def count_chord_part(self, whole: ChordState, request: Any, state: str, result: Any) -> bool:
         """Count a header task, and store its success in the same step. Return whether to finish the chord."""
@@ -133,14 +171,14 @@ class ChordBackend(ReplicatedBackend):
         # With replicas, a result is published only after one has confirmed it.
         keys, publishes = (key,) if key else (), not self.cluster.store_is_replicated
         values = f"{request.id}:{index}", index, outcome, stored, self.expires or 0, int(publishes)
-        arguments = whole.arguments(*values, *self.chord_lifetimes, more_keys=keys)
+        arguments = whole.arguments(*values, self.chord_lifetimes[0], more_keys=keys)
         words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED
         with server_waits.request():
             if not (is_small and self.try_together([b"EVALSHA", chord_state.COUNT_DIGEST, *words]) == b":1"):
                 record = self._record(request)
-                reply = whole.run(chord_state.COUNT, *values, *self.chord_lifetimes, record, more_keys=keys)
+                reply = whole.run(chord_state.COUNT, *values, self.chord_lifetimes[0], record, more_keys=keys)
             if key and not publishes and not self.client.try_once([[b"PUBLISH", key, ensure_bytes(stored)]]):
                 self.client.publish(key, stored)
         _unstored.set(None)
@@ -167,7 +205,7 @@ class ChordBackend(ReplicatedBackend):
             f"{body.get('task')}[{(body.get('options') or {}).get('task_id')}]",
             named(delivery or {}) or "",
             self.are_chords_ordered,
-            fields | {_RECOUNT: True, "ignore_result": True},
+            fields | {_RECOUNT: True, "ignore_result": True} | task_context.current(self.app).encoded(),
             message,
             getattr(request, parameters.HEADER, None),
         )
@@ -242,7 +280,9 @@ class ChordBackend(ReplicatedBackend):
         Raises:
             ChordError: no process has sent the body, and none will.
         """
-        step = "Join"
+        scope, step = task_context.scope.get(), "Join"
+        if scope and not (scope.is_restored or scope.is_stand_in):
+            raise _NeedsStandInError
         try:
             if saved := self.get(self.get_key_for_group(whole.group_id)):  # the header contains groups
                 by_id = {stored_results.decode(outcome)[1]: outcome for outcome in outcomes}
@@ -250,6 +290,8 @@ class ChordBackend(ReplicatedBackend):
             else:
                 results = [self.value_of_outcome(outcome) for outcome in outcomes]
             step = "Callback"
+            if scope and not scope.is_restored and scope.context.headers is None:
+                raise task_context.MissingContextError(_NO_HEADERS)  # noqa: TRY301 - like any other refusal
             body.delay(results)
         except INTERRUPTIONS:
             raise
@@ -288,4 +330,5 @@ class ChordBackend(ReplicatedBackend):
 
     def write_chord_key(self, key: Any, value: Any) -> None:
         """Store a chord's size or header results under ``key``, and wait for a replica to confirm."""
-        self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
+        seconds = self.chord_expires + chord_state.KEPT if self.chord_expires else None
+        self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=seconds),))

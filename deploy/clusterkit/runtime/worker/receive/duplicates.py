@@ -60,7 +60,7 @@ def _finish_from_store(task: Any, request: Context) -> bool:
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
     soft_limit.end()  # the function has ended, in an earlier delivery
     if request.chord:
-        # The task, or a node of 1.0.0rc2, may have stored the result without counting it. None counts twice.
+        # The task may have stored its result itself, without counting it. No task counts twice.
         request.chord = chord_bodies.guarded(task, request, request.chord)
         backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
     return True

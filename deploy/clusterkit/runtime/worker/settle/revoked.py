@@ -9,13 +9,11 @@ from typing import Any
 
 from celery import states
 from celery.exceptions import TaskRevokedError
-from kombu import serialization
 
 from clusterkit.runtime.compat.results import dependents
 from clusterkit.runtime.compat.worker.request import context_of
 from clusterkit.runtime.contract import publish_ids
-from clusterkit.runtime.contract.queues import named
-from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.core.store.backend import store_of
 
 
@@ -29,17 +27,9 @@ def end_workflow(request: Any, reason: str) -> None:
     if stored["status"] == states.SUCCESS and not publish_ids.supersedes(context, stored):
         return  # an earlier delivery has continued the workflow
     error = TaskRevokedError(reason)
-    dependents.fail_steps(backend, context.chain, error, states.REVOKED, store_ignored=request.store_errors)
-    if context.errbacks:
-        # This is the main process, which must neither run the app's code nor wait for room in a full queue.
-        # The delay queues have no limit.
-        serializer = serialization.registry.type_to_name[request.content_type]
-        errbacks.send(
-            store,
-            context,
-            error,
-            queue=named(request.delivery_info),
-            countdown=1,
-            ignore_result=True,
-            serializer=serializer,
+    with task_context.acting_for(request.app, context):
+        dependents.fail_steps(
+            backend, context.chain, error, states.REVOKED, store_ignored=request.store_errors
         )
+        if context.errbacks:  # this is the main process, which must not run the app's code
+            task_context.send_errbacks(store, context, error, **task_context.route_from_worker(context))
