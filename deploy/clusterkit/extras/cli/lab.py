@@ -15,6 +15,7 @@ from clusterkit.ops.cli.options import ROOT, Json, command_group
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.monitor.durations import duration
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -164,14 +165,7 @@ def _table(hosts: list[labs.HostStatus]) -> Table:
     table = new_table("", "host", "address", "debian", "state", "systemd", "up", "groups", right=("up",))
     for host in hosts:
         colour = "" if host.healthy else "red"
-        up = _duration(host.uptime) if host.uptime else "-"
+        up = duration(int(host.uptime)) if host.uptime else "-"
         cells = (host.host, host.address, host.release, host.state, host.systemd or "-", up)
         table.add_row(*cells, " ".join(host.groups), style=colour)
     return table
-
-
-def _duration(seconds: float) -> str:
-    minutes, hours = int(seconds // 60), int(seconds // 3600)
-    if hours:
-        return f"{hours} h {minutes % 60} min"
-    return f"{minutes} min" if minutes else f"{seconds:.0f} s"

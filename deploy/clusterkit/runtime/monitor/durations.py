@@ -9,3 +9,13 @@ def duration(seconds: int) -> str:
     if hours:
         return f"{hours}h {minutes % 60}m"
     return f"{minutes}m" if minutes else f"{seconds}s"
+
+
+def run_time(seconds: float | None) -> str:
+    """Format a task's run time in one unit, for example as `2.5 ms` or `1.5 min`."""
+    if seconds is None:
+        return "unknown"
+    for unit, size in (("h", 3600), ("min", 60), ("s", 1)):
+        if seconds >= size:
+            return f"{seconds / size:,.1f} {unit}"
+    return f"{seconds * 1000:.1f} ms"

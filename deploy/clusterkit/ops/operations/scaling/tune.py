@@ -26,6 +26,7 @@ from clusterkit.runtime import client, script
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.config.profiles import FULL, MEMORY_SHARE, PROFILES
+from clusterkit.runtime.monitor.durations import run_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -348,8 +349,8 @@ def show(cluster: Cluster, tuning: Tuning, console: Console) -> None:
             proposal.pool,
             str(proposal.tasks),
             f"{proposal.tasks / tuning.seconds:.1f}",
-            _time(proposal.mean),
-            _time(proposal.longest),
+            run_time(proposal.mean),
+            run_time(proposal.longest),
             f"{proposal.share:.0%}",
             _change(proposal.concurrency, proposal.better_concurrency),
             _change(proposal.prefetch, proposal.better_prefetch),
@@ -379,10 +380,6 @@ def _why_unmeasured(node: WorkerNode, tuning: Tuning) -> str:
         f"{tuning.unknown[node.name]} tasks in {tuning.seconds:g} s are too few to judge; measure under load"
         " or for longer (--seconds), or send sample tasks (--task, --args, -n)"
     )
-
-
-def _time(seconds: float) -> str:
-    return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
 def _change(before: int, after: int) -> str:

@@ -11,13 +11,13 @@ from typing import Any, Final
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
-from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.durations import duration, run_time
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.flower.workers import read_nodes
 from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
-from clusterkit.runtime.monitor.history.schema import HOUR, MINUTE
+from clusterkit.runtime.monitor.history.schema import HOUR
 from clusterkit.runtime.monitor.queues import health
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
@@ -99,7 +99,7 @@ class HomePage(Page):
         return super().get_template_namespace() | {
             "periods": summary.PERIODS,
             "duration": duration,
-            "seconds": _run_time,
+            "seconds": run_time,
         }
 
 
@@ -116,13 +116,3 @@ def _past(period: str, name: str, queue: str) -> _Past:
             values: _Past = {**summarised, "period": period, "names": HISTORY.names()}
             _summaries[key] = (time.monotonic() + _REUSE * (time.thread_time() - started), values)
         return _summaries[key][1]
-
-
-def _run_time(seconds: float | None) -> str:
-    if seconds is None:
-        return "unknown"
-    if seconds < 1:
-        return f"{seconds * 1000:.1f} ms"
-    if seconds < MINUTE:
-        return f"{seconds:.1f} s"
-    return f"{seconds / MINUTE:.1f} min" if seconds < HOUR else f"{seconds / HOUR:,.1f} h"
