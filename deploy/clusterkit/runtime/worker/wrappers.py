@@ -27,6 +27,7 @@ from clusterkit.runtime.compat.worker import soft_limit, tracer
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core import server_waits
+from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.util import subprocesses
@@ -58,6 +59,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
     """
     around_tracer = (
         _end_subprocesses if in_pool_process else _notify_watchdog,
+        errbacks.with_task_headers,
         _note_secrets,
         _contain_errors,
         _skip_revoked,
