@@ -150,18 +150,11 @@ def test_a_page_that_polls_starts_no_login_after_its_session_has_ended(url: str)
         assert poll.status == 401, "a redirect would replace the cookie of a login in another tab"
 
 
-def test_nginx_refuses_a_forged_header_and_redirects_old_bookmarks(nginx: tuple[int, Path]) -> None:
+def test_nginx_refuses_a_forged_header(nginx: tuple[int, Path]) -> None:
     port, folder = nginx
     trusted = ssl.create_default_context(cafile=folder / "ca.pem")
     with httpx.Client(base_url=f"https://127.0.0.1:{port}", verify=trusted, trust_env=False) as web:
         assert web.get("/audit", headers={PROXY_HEADER: "ann@example.org"}).status_code == 401
-        for old, new in (
-            ("", "/"),
-            ("/", "/"),
-            ("/task/a%20b?x=1", "/task/a%20b?x=1"),
-            ("//example.org", "/"),
-        ):
-            assert web.get(f"/admin{old}").headers["Location"] == new
 
 
 @pytest.mark.parametrize(("name", "ca"), [(OWN_NAME, "team"), ("localhost", "ca"), ("127.0.0.1", "ca")])

@@ -11,6 +11,12 @@
   when: "'proxy' not in __proxy_result.started + __proxy_result.restarted"
   changed_when: false
 
+# Raw for speed: most hosts never had these files.
+- name: Remove unused passwords and keys
+  ansible.builtin.raw: rm -fv {{ proxy_data.unused }}
+  register: __proxy_left
+  changed_when: __proxy_left.stdout | length > 0
+
 - name: Wait until the proxy responds
   ansible.builtin.uri:
     url: "{{ proxy_data.url }}"

@@ -222,6 +222,10 @@ class _Jobs:
         return ""
 
     def _scraped(self, host: str, name: str) -> str:
+        try:
+            self._get(host, "/recorder").raise_for_status()
+        except httpx.HTTPError:  # nginx needs Flower to check the login, and their faults are reported
+            return ""
         job = monitoring.job_name(self._cluster) if name == "prometheus" else name
         reply = self._get(host, "/prometheus/api/v1/query?query=up").raise_for_status().json()
         states = {series["metric"]["job"]: series["value"][1] for series in reply["data"]["result"]}

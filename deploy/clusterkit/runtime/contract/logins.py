@@ -25,10 +25,11 @@ class Logins:
         """Return the name that a request has proven, which may have no role, or None.
 
         ``forwarded`` is the value of `PROXY_HEADER`, and counts only with the proxy's password. ``user`` is
-        then ignored, because oauth2-proxy sends the person's name there too.
+        then ignored, because oauth2-proxy sends the person's name there too. The proxy can name only an
+        email address, because a provider's user `admin` is not the login `admin`. Any other name gives "".
         """
         if self._accepts(PROXY, password):
-            return forwarded.lower()
+            return forwarded.lower() if "@" in forwarded else ""
         return user if self._accepts(user, password) else None
 
     def _accepts(self, login: str, password: str) -> bool:

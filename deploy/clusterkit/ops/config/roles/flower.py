@@ -112,21 +112,13 @@ def services_in(
         "reserve_mib": sizes.history_disk_reserve(cluster),
     }
     history: File = {"path": f"{directory}/recorder.json", "content": json.dumps(recorder, indent=4)}
-    # After a rollback to 1.0.0rc2, Flower reads this file, and needs a number. 2048 was its default.
-    sized = recorder | {"max_mib": cluster.history_max_mib or 2_048}
-    of_rc2: File = {"path": f"{directory}/history.json", "content": json.dumps(sized, indent=4)}
     known = logins.Logins({**cluster.logins, logins.COMMANDS: "viewer"}, secrets.flower_passwords)
     people: File = {"path": f"{directory}/{logins.FILE}", "content": json.dumps(asdict(known), indent=4)}
-    basic_auth = [
-        f"{user}:{password}"
-        for user, password in known.passwords.items()
-        if user == logins.COMMANDS or known.roles.get(user) == "administrator"
-    ]
     content = render(
         "flower",
         "flower.py.j2",
         port=_port(cluster),
-        basic_auth=basic_auth,
+        basic_auth=[f"{logins.COMMANDS}:{known.passwords[logins.COMMANDS]}"],
         directory=directory,
         broker_ca=api.ca_file,
         external=bool(cluster.external),
@@ -134,9 +126,9 @@ def services_in(
     )
     settings: File = {"path": f"{directory}/flower.py", "content": content, "validate": _CHECK_SYNTAX}
     command = f"python -P {launcher['path']} flower --conf={settings['path']}"
-    services.append(service("flower", command, launcher, retry, history, of_rc2, people, settings))
+    services.append(service("flower", command, launcher, retry, history, people, settings))
     guide: File = {"path": f"{directory}/guide.html", "content": _guide()}
-    files = [own, retry, file, launcher, history, of_rc2, people, settings, guide]
+    files = [own, retry, file, launcher, history, people, settings, guide]
     return service_set(
         cluster,
         "flower",

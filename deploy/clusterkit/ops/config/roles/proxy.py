@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.roles.shapes import certificates, files_in, render, service_set
 from clusterkit.ops.config.servers import Servers
-from clusterkit.runtime.contract.logins import PROXY
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
@@ -59,13 +59,9 @@ def _entry(
     command, pid = f"{_NGINX} -c {directory}/nginx.conf", f"pid {directory}/run/nginx.pid;"
     names = ("", "/run", "/tmp", "/tls", *(f"/tmp/{name}" for name in _TEMPORARY))  # noqa: S108 - not /tmp
     directories: list[Directory] = [{"path": directory + name} for name in names]
-    # Without the single sign-on proxy, because only Flower checks whom that names.
-    users = sorted(secrets.flower_passwords.items()) if cluster.prometheus else []
-    users = [(user, password) for user, password in users if user != PROXY]
     # A reload is enough for these files.
     files: list[File] = [
         *files_in(f"{directory}/tls", certificates(pki, host) | ({"own.pem": own.pem} if own else {})),
-        {"path": f"{directory}/users", "content": "\n".join(map(":{PLAIN}".join, users)) + "\n"},
         {
             "path": f"{directory}/nginx.conf",
             "content": configuration(
@@ -83,13 +79,16 @@ def _entry(
         "stop_signal": "QUIT",  # requests in progress finish
         "stop_timeout": 15,
         "priority": 600,
-        "reads": [f"{directory}/nginx.conf", f"{directory}/users"],
+        "reads": [f"{directory}/nginx.conf"],
     }
+    # nginx reads no `users`, but a host may have that list of passwords from an earlier deployment.
+    unused = ["users"] if own else ["users", "tls/own.pem"]
     return {
         "service_set": service_set(
             cluster, "proxy", [service], user=USER, directories=directories, files=files
         ),
         "reload": f"{command} -s reload -g '{pid}'",
+        "unused": shlex.join(f"{directory}/{name}" for name in unused),
         "url": f"https://{_listen(cluster, host)}/healthcheck",
         "ca": f"{directory}/tls/ca.pem",
     }

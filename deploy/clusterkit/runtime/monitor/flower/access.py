@@ -70,6 +70,8 @@ class _Gate(web.RequestHandler):
             self.set_status(HTTPStatus.UNAUTHORIZED)
             self.set_header("WWW-Authenticate", 'Basic realm="flower"')
             raise web.Finish("Access denied")
+        if not name:
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "The header %s has no email address", PROXY_HEADER)
         if name not in self.gate_logins.roles:
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "The inventory's `logins` do not list %r", name)
         may_act = self.gate_logins.roles[name] == "administrator"

@@ -35,19 +35,9 @@ def options(cluster: Cluster, passwords: Secrets = SECRETS) -> dict[str, Any]:
     return settings | {"page": install.call_args.kwargs}
 
 
-def test_a_rollback_to_rc2_gets_a_size_for_its_history(inventory: Inventory) -> None:
-    written = files(inventory.load(), SECRETS)
-    assert json.loads(written["recorder.json"])["max_mib"] is None
-    of_rc2 = json.loads(written["history.json"])
-    assert of_rc2.keys() == {"days", "arguments", "silent_queues", "max_mib", "reserve_mib"}
-    assert of_rc2["max_mib"] == 2_048
-
-
-def test_a_rollback_to_rc2_gets_its_arguments_and_makes_no_viewer_an_administrator(
-    inventory: Inventory,
-) -> None:
+def test_flowers_own_option_has_no_persons_password(inventory: Inventory) -> None:
     settings = options(inventory.load())
-    assert [login.partition(":")[0] for login in settings["basic_auth"]] == ["admin", "clusterkit"]
+    assert [login.partition(":")[0] for login in settings["basic_auth"]] == ["clusterkit"]
     assert settings["page"] == {
         "retry_file": "/opt/clusterkit/flower/retry.json",
         "broker_api": settings["broker_api"],
@@ -58,9 +48,9 @@ def test_a_rollback_to_rc2_gets_its_arguments_and_makes_no_viewer_an_administrat
 
 def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:
     cluster, passwords = inventory.load(), replace(SECRETS, flower={"viewer": 'a,b"ç', "admin": "d:e\\f<"})
-    assert options(cluster, passwords)["basic_auth"][0] == "admin:d:e\\f<"
     logins = Logins(**json.loads(files(cluster, passwords)["logins.json"]))
     assert logins.identify("viewer", 'a,b"ç', "") == "viewer"
+    assert logins.identify("admin", "d:e\\f<", "") == "admin"
 
 
 def test_a_header_counts_for_nothing_without_single_sign_on(inventory: Inventory) -> None:

@@ -55,7 +55,8 @@ def test_metrics_path_serves_the_exporter_instead_of_flower() -> None:
 
 def test_prometheus_requires_login_and_its_lifecycle_api_is_blocked() -> None:
     text = render(prometheus=True)
-    assert "auth_basic_user_file /srv/demo/proxy/users;" in block(text, "location /prometheus/")
+    assert "auth_request /.login;" in block(text, "location /prometheus/")
+    assert "proxy_pass http://127.0.0.1:5555/recorder;" in block(text, "location = /.login")
     assert block(text, "location /prometheus/-/").strip() == "return 403;"
     assert "/prometheus/ {" not in render()
 
@@ -68,7 +69,7 @@ def test_no_location_loses_the_security_headers() -> None:
     # nginx drops the server's headers in any location that has its own add_header.
     text = render()
     locations = re.findall(r"location [^{]*\{.*?\n        \}", text, re.DOTALL)
-    assert len(locations) > 6
+    assert len(locations) > 5
     assert not [location for location in locations if "add_header" in location]
 
 

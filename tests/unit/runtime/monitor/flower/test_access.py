@@ -114,6 +114,11 @@ def test_a_viewer_reads_and_only_the_public_routes_need_no_login() -> None:
     assert ask("GET /healthcheck", None) == 200
 
 
+@pytest.mark.parametrize("path", ["/metrics-by-task", "/metrics/", "/healthcheck/details", "/x/metrics"])
+def test_a_path_that_only_resembles_a_public_one_needs_a_login(path: str) -> None:
+    assert ask(f"GET {path}", None) == 401
+
+
 @pytest.mark.parametrize(
     ("login", "person", "status"),
     [
@@ -121,6 +126,7 @@ def test_a_viewer_reads_and_only_the_public_routes_need_no_login() -> None:
         (FROM_PROXY, "vic@example.org", 403),
         (FROM_PROXY, "unlisted@example.org", 403),
         (FROM_PROXY, "", 403),
+        (FROM_PROXY, "ann", 403),
         ((PROXY, "wrong"), "ann@example.org", 401),
         ((PROXY, ""), "ann@example.org", 401),
         (None, "ann@example.org", 401),
