@@ -23,7 +23,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import host_source, loader
 from clusterkit.ops.operations.deploy import membership
 from clusterkit.ops.operations.recovery import backup
-from clusterkit.ops.remote import reachability
+from clusterkit.ops.remote import playbook, reachability
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import keystore
@@ -99,7 +99,7 @@ class Team:
             clone = Clone(cluster)
             clone.check_inventory()
             clone.record()
-            self.patch.setattr(membership, "_retire", lambda *_: set())  # the hosts do not exist
+            self.patch.setattr(membership, "_run", lambda *_: playbook.Outcome())  # the hosts do not exist
             membership.stop_leaving(cluster, Progress("up", [], Console(quiet=True)))
         return cluster
 
@@ -183,13 +183,42 @@ def test_renders_connection_variables_and_reads_nothing_else(team: Team) -> None
     assert not re.search(f"{SECRET}|become|theirs|www", saved)
 
 
-def test_refuses_to_save_a_vaulted_token_in_a_proxy_command(team: Team) -> None:
+def with_vault(team: Team, variables: str) -> None:
+    """Give the host w1 ``variables``, and all hosts those of a vault."""
     team.write("password", "theirs")
     team.write("ansible.cfg", "[defaults]\nvault_password_file = password\n")
-    team.write("group_vars/all.yml", Vault(typed="theirs").encrypt(f"token: {SECRET}".encode()).decode())
-    team.write("host_vars/w1.yml", "ansible_ssh_common_args: -o 'ProxyCommand=tunnel {{ token }} %h'")
+    vaulted = f"token: {SECRET}\npin: '4821'\nreplicas: 2\ndatabase: production\nbastion: unused"
+    team.write("group_vars/all.yml", Vault(typed="theirs").encrypt(vaulted.encode()).decode())
+    team.write("host_vars/w1.yml", variables)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("ansible_ssh_common_args", "-o 'ProxyCommand=tunnel {{ token }} %h'"),
+        ("ansible_ssh_extra_args", "-o SetEnv=PIN={{ pin }}"),
+    ],
+)
+def test_refuses_to_save_a_vaulted_value_in_ssh_options(team: Team, name: str, options: str) -> None:
+    with_vault(team, f"{name}: {options}")
     (problem,) = team.inventory.problems
-    assert problem.startswith("ansible_ssh_common_args of w1 has a vaulted ProxyCommand")
+    assert problem.startswith(f"{name} of w1 has a vaulted value")
+    assert not re.search(f"{SECRET}|4821", problem)
+
+
+@pytest.mark.parametrize("is_inline", [True, False])
+def test_refuses_to_save_ssh_options_that_are_in_a_vault(team: Team, *, is_inline: bool) -> None:
+    name, options, vault = "ansible_ssh_extra_args", f"-o SetEnv=TOKEN={SECRET}", Vault(typed="theirs")
+    inline = f"{name}: !vault {json.dumps(vault.encrypt(options.encode()).decode())}"
+    with_vault(team, inline if is_inline else vault.encrypt(f"{name}: {options}".encode()).decode())
+    (problem,) = team.inventory.problems
+    assert problem.startswith(f"{name} of w1 has a vaulted value")
+
+
+def test_saves_ssh_options_that_only_resemble_a_vault(team: Team) -> None:
+    with_vault(team, "jump: bastion@192.0.2.9\nansible_ssh_common_args: -J {{ jump }} -o SetEnv=A=production")
+    login = SSH_COMMANDS(team.inventory.load(), ["w1"])["w1"]
+    assert "-J bastion@192.0.2.9 -o SetEnv=A=production" in " ".join(login)
 
 
 def test_runs_a_plugin_from_the_teams_collections(team: Team) -> None:
