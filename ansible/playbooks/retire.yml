@@ -1,6 +1,7 @@
 ---
-# Stops and removes sets of services. Worker nodes finish their running tasks first, and requeue the others.
-#   cluster_retired   host -> `sets`, and `host`: the arguments of add_host, because the inventory may lack the host
+# Stops and removes sets of services, then runs a script in the cluster's home. Worker nodes finish their running tasks
+# first, and requeue the others.
+#   cluster_retired   host -> `sets`, `script`, and `host`: the arguments of add_host, as the inventory may lack the host
 - name: Former services
   hosts: all
   tasks:
@@ -26,4 +27,12 @@
         set: "{{ item }}"
         state: removed
       loop: "{{ cluster_retired[inventory_hostname].sets }}"
+      when: cluster.name in retired_cluster.stdout.split()
+
+    - name: Inspect or delete the files
+      ansible.builtin.shell:
+        cmd: "{{ cluster_retired[inventory_hostname].script }}"
+        chdir: "{{ cluster.home }}"
+      changed_when: cluster_retired[inventory_hostname].sets | length > 0
+      register: retired_script
       when: cluster.name in retired_cluster.stdout.split()

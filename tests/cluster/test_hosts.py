@@ -329,6 +329,23 @@ def test_a_host_that_leaves_a_group_loses_only_that_groups_services(cluster: Lab
     cluster.up()
     del before["h4", "scheduler"]
     assert cluster.service_pids() == before
+    assert cluster.on("h4", "cd /opt/clusterkit && ls */cluster.json").split() == ["worker/cluster.json"]
+
+
+@pytest.mark.usefixtures("fourth_host")
+def test_a_replica_that_leaves_the_result_store_is_deleted(cluster: LabCluster, app: Celery) -> None:
+    file, master = cluster.directory / "hosts.yml", cluster.healthy()["store_master"]
+    old = next(host for host in cluster.model.group("results") if host != master)
+    sent = app.send_task("tasks.probes.echo", ["kept"])
+    assert client.wait(sent, timeout=WAIT_TIMEOUT) == "kept"
+    before = file.read_text()
+    for host, text in ((old, re.sub(f"(results: .*){old}", r"\1h4", before)), ("h4", before)):
+        file.write_text(text)
+        assert f"the result store on {host} was a replica" in cluster.make("cluster-up").stderr
+        assert cluster.on(host, "find /opt/clusterkit /etc/systemd/system -name '*clusterkit-valkey*'") == ""
+        cluster.on(host, "cd /opt/clusterkit && test ! -e valkey && test ! -e bin/valkey-cli")
+        cluster.healthy()
+    assert client.wait(app.AsyncResult(sent.id), timeout=WAIT_TIMEOUT) == "kept"
 
 
 def _check_h4_is_paused(cluster: LabCluster, app: Celery) -> None:
@@ -397,6 +414,8 @@ def test_detects_manual_changes_and_repairs_them_while_removing_a_worker_host(
     assert "cpu@h4" not in result["probes_ms"]["cpu"]
     cluster.on("h4", "pgrep --full '[c]elery '", code=1)
     assert cluster.on("h4", "find /etc/systemd/system -name 'clusterkit-worker*'") == ""
+    left = cluster.on("h4", "cd /opt/clusterkit && find . /etc/clusterkit -type f ! -path '*/state/*'")
+    assert sorted(left.split()) == ["./ca.pem", "./cluster"]
     assert cluster.on("h1", "find /etc/clusterkit -name '*.env' -perm /o+r") == ""
     assert "dport" in cluster.on("h3", f"nft list table {table}")
     cluster.on("h2", f"systemctl is-enabled {unit}")

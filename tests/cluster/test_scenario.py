@@ -19,11 +19,15 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
+import httpx
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
 
+from clusterkit.ops.config import urls
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
+from clusterkit.runtime.contract.logins import PROXY, PROXY_HEADER
 from clusterkit.runtime.errors import ClusterkitError
 from tests.support.clusters.load import Execution, Load, has_started
 from tests.support.commands import execchecks
@@ -352,6 +356,59 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
     cluster.healthy()
     app = client.connect(path=old_client, timeout=WAIT_TIMEOUT)
     assert app.send_task(ECHO, ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"
+
+
+def test_what_a_release_removes_loses_its_access(cluster: LabCluster) -> None:
+    file, home = cluster.directory / "hosts.yml", cluster.model.home
+    hosts, settings = file.read_text(), f"{cluster.variables.read_text()}prometheus: true\n"
+    file.write_text(re.sub(r"((?:monitors|schedulers): \{hosts: \{)", r"\1h2: {}, ", hosts))
+    people = "admin: administrator, viewer: viewer, vic: viewer, ann@example.org: viewer"
+    cluster.variables.write_text(f"{settings}single_sign_on: true\nlogins: {{{people}}}\n")
+    cluster.on("h3", f"echo 'vic:{{PLAIN}}of an earlier deployment' >{home}/proxy/users")
+    MEASUREMENTS.append(f"a second monitor, and Prometheus: {cluster.up()['seconds']} s")
+    passwords = secrets.of(cluster.model).flower
+    trusted = ssl.create_default_context(cafile=cluster.model.state_dir / "ca.pem")
+
+    def statuses(user: str, person: str = "") -> set[int]:
+        """Return the statuses of a page, and of a query in both of the forms that Prometheus's pages use."""
+        with httpx.Client(
+            base_url=urls.flower(cluster.model, "h3"),
+            auth=(user, passwords.get(user, "wrong")),
+            headers={PROXY_HEADER: person} if person else {},
+            verify=trusted,
+            timeout=WAIT_TIMEOUT,
+            trust_env=False,
+        ) as web:
+            path, query = "prometheus/api/v1/query", {"query": "up"}
+            answers = web.get("workers"), web.get(path, params=query), web.post(path, data=query)
+            return {answer.status_code for answer in answers}
+
+    def files_with_secrets() -> set[str]:
+        kept = secrets.of(cluster.model)
+        used = (kept.broker["scheduler"], kept.broker["flower"], *kept.metrics.values(), *passwords.values())
+        options = " ".join(f"-e {password}" for password in used)
+        folders = " ".join(f"{home}/{name}" for name in ("flower", "proxy", "prometheus", "scheduler"))
+        return set(cluster.on("h2", f"grep -rlsF {options} -e 'PRIVATE KEY' {folders}", code=None).split())
+
+    assert statuses("vic") == statuses(PROXY, "ann@example.org") == {200}
+    assert statuses(PROXY) == statuses(PROXY, "eve@example.org") == statuses(PROXY, "admin") == {403}
+    assert statuses("nobody") == statuses("nobody", "ann@example.org") == {401}
+    cluster.on("h3", f"test ! -e {home}/proxy/users")
+    assert {Path(path).relative_to(home).parts[0] for path in files_with_secrets()} == {
+        *("flower", "proxy", "prometheus", "scheduler")
+    }
+    eventually(lambda: cluster.on("h2", f"find {home}/flower/state -name history.db"), what="h2 records")
+
+    file.write_text(hosts)
+    cluster.variables.write_text(settings)
+    released = json.loads(cluster.make("cluster-release", "JSON=1").stdout)
+    MEASUREMENTS.append(f"a release that removes logins and a monitor: {released['seconds']:.0f} s")
+    assert statuses("vic") == statuses(PROXY, "ann@example.org") == {401}
+    assert statuses("viewer") == {200}
+    assert files_with_secrets() == set()
+    assert cluster.on("h2", f"find {home} -name 'history.*' ! -path '*/releases/*'") == ""
+    cluster.on("h3", f"test -s {home}/flower/state/history.db")
+    cluster.healthy()
 
 
 @pytest.mark.long

@@ -86,6 +86,7 @@ class Task(StrEnum):
     READ_CA = "identity_ca"
     READ_LOGS = "service_read_logs"
     RUN_HOOK = "worker_hook_result"
+    RUN_RETIREMENT = "retired_script"
     RUN_SCRIPT = "fault_result"
     RUN_WORKERS = "__worker_applied"
     SETTLE_QUEUES = "rabbitmq_settled_queues"

@@ -1,8 +1,8 @@
 """Hosts that a deployment does not update: those that have left the inventory, and unreachable ones.
 
-A host that has left is drained and stopped. An unreachable host can be skipped: the result store then pauses
-all queues for that host, because it would return with an old release. The next deployment that reaches the
-host removes its old worker nodes, ends the pause and starts new nodes.
+A host that has left is drained, stopped and cleaned (`retirement`). An unreachable host can be skipped: the
+result store then pauses all queues for that host, because it would return with an old release. The next
+deployment that reaches the host removes its old worker nodes, ends the pause and starts new nodes.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import NO_ANSWER
+from clusterkit.ops.operations.deploy import retirement
+from clusterkit.ops.operations.deploy.retirement import DISABLE, SETS, Job
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import existing
 from clusterkit.ops.state.records import deployed, source_hosts
@@ -29,13 +31,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster, Group
 
-#: The sets of services that a host loses with each group, in the order in which they stop. The servers are
-#: left out: they hold data, and their peers must take over first.
-_SETS: Final[dict[Group, tuple[str, ...]]] = {
-    "schedulers": ("scheduler",),
-    "workers": ("workers",),
-    "monitors": ("flower", "proxy", "prometheus"),
-}
 _OPTION: Final = "--skip-unreachable"
 
 
@@ -50,7 +45,7 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
     """
     allowed = cluster.hosts.keys() & deployed.load(cluster).skipped
     if unreachable:
-        allowed |= {host for group in _SETS for host in cluster.group(group)}
+        allowed |= {host for group in SETS for host in cluster.group(group)}
         allowed |= cluster.hosts.keys() & leaving(cluster)
     if servers:
         allowed -= _server_hosts(cluster)
@@ -114,32 +109,50 @@ def leaving(cluster: Cluster) -> dict[str, list[Group]]:
     return found
 
 
-def stop_leaving(cluster: Cluster, progress: Progress) -> None:
-    """Drain and stop the hosts that have left the inventory or a group, then record the inventory's hosts.
+def stop_leaving(cluster: Cluster, progress: Progress) -> dict[str, Machine]:
+    """Drain, stop and clean the hosts that have left a group, then record the inventory's hosts.
 
-    Call this before the firewalls change: the running tasks of those hosts still need the servers.
+    Call this before the firewalls change: the running tasks of those hosts still need the servers. Return the
+    hosts that have left `results`, for `remove_stores`.
 
     Raises:
         DeployError: the services of a host could not be stopped. A removed host may be unreachable.
     """
     if not cluster.on_hosts:
-        return
+        return {}
     record, left = deployed.load(cluster), leaving(cluster)
     later = {host: record.hosts[host] for host in cluster.skipped if left.pop(host, None)}
-    sets = {
-        host: [service_set for group in _SETS if group in groups for service_set in _SETS[group]]
-        for host, groups in left.items()
-    }
-    for host in left.keys() - cluster.hosts.keys():
-        sets[host].append("logs")  # the log shipper of 1.0.0rc2
-    lost = _retire(cluster, {host: names for host, names in sets.items() if names}, progress)
+    inspected = {host for host, groups in left.items() if {"monitors", "brokers"}.intersection(groups)}
+    if any("monitors" in groups for groups in left.values()):
+        inspected |= (record.hosts.keys() & cluster.group("monitors")).difference(cluster.skipped)
+    inspections = {host: retirement.inspection(cluster, host) for host in inspected}
+    printed = _inspect(cluster, inspections, record.hosts, progress)
+    known = {host: retirement.facts(output) for host, output in printed.items()}
+    jobs = {host: retirement.of_groups(cluster, host, groups, known) for host, groups in left.items()}
+    lost = _retire(cluster, jobs, record.hosts, progress)
     for host, groups in left.items():
-        progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost))
+        is_silent = host in inspected and host not in printed
+        progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost, is_silent=is_silent))
     skipped = record.skipped | {host: Stamp() for host in lost}
     # `later` comes from the old record, which may be forged, so it is not signed.
     signature = source_hosts.signature(cluster, _machines(cluster))
     deployed.update(cluster, hosts=_machines(cluster) | later, signature=signature, skipped=skipped)
     source_hosts.refresh(cluster)
+    return {host: record.hosts[host] for host in left.keys() - lost if "results" in left[host]}
+
+
+def remove_stores(cluster: Cluster, hosts: Mapping[str, Machine], progress: Progress) -> None:
+    """Delete the result stores of the ``hosts`` that have left, once the others no longer count on them.
+
+    Raises:
+        DeployError: a server could not be stopped.
+    """
+    printed = _inspect(cluster, dict.fromkeys(hosts, retirement.store_inspection()), hosts, progress)
+    jobs = {host: retirement.of_store(cluster, host, printed.get(host, "")) for host in hosts}
+    lost = _retire(cluster, jobs, hosts, progress)
+    for host, job in jobs.items():
+        if job.sets and host not in lost:
+            progress.notify(f"the result store on {host} was a replica, and was deleted")
 
 
 def pause_skipped(cluster: Cluster, progress: Progress) -> None:
@@ -154,7 +167,7 @@ def pause_skipped(cluster: Cluster, progress: Progress) -> None:
     back = [host for host in before if host in cluster.hosts and host not in cluster.skipped]
     after = {host: Stamp() for host in cluster.skipped} | before
     deployed.update(cluster, skipped=after)
-    _retire(cluster, dict.fromkeys(back, ("scheduler", "workers")), progress)
+    _retire(cluster, dict.fromkeys(back, Job(sets=["scheduler", "workers"])), {}, progress)
     after = {host: stamp for host, stamp in after.items() if host not in back}
     _store_pauses(cluster, after, back)
     deployed.update(cluster, skipped=after)
@@ -185,43 +198,70 @@ def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequen
         ) from error
 
 
-def _retire(cluster: Cluster, sets: Mapping[str, Sequence[str]], progress: Progress) -> set[str]:
-    """Remove the ``sets`` of services of each host. Return the removed hosts that are unreachable."""
-    if not sets:
-        return set()
-    known, retired = deployed.load(cluster).hosts, {}
-    for name, services in sets.items():
+def _run(
+    cluster: Cluster, jobs: Mapping[str, Job], known: Mapping[str, Machine], progress: Progress
+) -> playbook.Outcome:
+    """Run each host's job. ``known`` says where the hosts are that the inventory lacks."""
+    retired = {}
+    for name, job in jobs.items():
+        if not (job.sets or job.commands):
+            continue
         host: dict[str, Any] = {"name": name, "groups": ["retired"]}
         if name not in cluster.hosts:  # its groups' variables may say how to connect
             host["groups"] += known[name].groups
             host.update(source_hosts.connection(cluster, name, known[name].groups))
             host.update(known[name].login.items(), inventory_dir=str(cluster.directory))
-        retired[name] = {"host": host, "sets": services}
+        retired[name] = {"host": host, "sets": job.sets, "script": "\n".join(["set -e", *job.commands])}
+    if not retired:
+        return playbook.Outcome()
     shared.check(cluster)
     variables = {**session.base_variables(cluster), "cluster_retired": retired}
-    failures = playbook.run(cluster, "retire", variables, progress, partial=True).failures
+    return playbook.run(cluster, "retire", variables, progress, partial=True)
+
+
+def _inspect(
+    cluster: Cluster, jobs: Mapping[str, Job], known: Mapping[str, Machine], progress: Progress
+) -> dict[str, str]:
+    """Return the output of the ``jobs`` by host, without the hosts that did not answer."""
+    results = _run(cluster, jobs, known, progress).of(playbook.Task.RUN_RETIREMENT)
+    return {host: result["stdout"] for host, result in results.items() if "stdout" in result}
+
+
+def _retire(
+    cluster: Cluster, jobs: Mapping[str, Job], known: Mapping[str, Machine], progress: Progress
+) -> set[str]:
+    """Run the ``jobs``, and print their remarks. Return the removed hosts that are unreachable."""
+    failures = _run(cluster, jobs, known, progress).failures
     lost = {failure.host for failure in failures if failure.result.get("unreachable")} - cluster.hosts.keys()
     if failed := [str(failure) for failure in failures if failure.host not in lost]:
         raise DeployError(
-            "\n  ".join(["cannot stop the services that these hosts must no longer run:", *failed]),
+            "\n  ".join(
+                ["cannot remove the services and files that these hosts must no longer have:", *failed]
+            ),
             next_step="fix the hosts, or switch a removed host off, then run this command again",
         )
+    progress.notify(*(remark for host, job in jobs.items() if host not in lost for remark in job.remarks))
     return lost
 
 
-def _remarks(cluster: Cluster, host: str, groups: Sequence[Group], *, is_lost: bool) -> Iterator[str]:
-    disable = "on that host, run: cd /etc/systemd/system && sudo systemctl disable --now"
+def _remarks(
+    cluster: Cluster, host: str, groups: Sequence[Group], *, is_lost: bool, is_silent: bool
+) -> Iterator[str]:
     if is_lost:
-        yield f"{host} was removed and is unreachable. If it returns, {disable} clusterkit-*.service"
-    elif stopped := [group for group in groups if group in _SETS]:
-        yield f"{host} has left {', '.join(stopped)}: its services there were stopped and removed"
-    if "brokers" in groups:
+        yield (
+            f"{host} was removed and is unreachable, so it keeps the cluster's passwords. If it returns, on"
+            f" that host run: {DISABLE} clusterkit-*.service. Erase its disk, or replace the passwords"
+            f" with {cluster.command('cluster takeover')}"
+        )
+    elif stopped := [group for group in groups if group in SETS]:
+        yield f"{host} has left {', '.join(stopped)}: those services, passwords and keys were removed from it"
+    if "brokers" in groups and is_silent:
         remove = cluster.command("broker remove", host)
         yield f"{host} has left brokers: unless you have done so, run {remove}"
     if "results" in groups and not is_lost:
         yield (
-            f"{host} has left results, but its server may be the master and keeps running. After the"
-            f" deployment, {disable} clusterkit-valkey*.service"
+            f"{host} has left results, but its server keeps running for now. Unless this command ends by"
+            f" deleting it, deploy with `cluster up`, then {retirement.store_removal(cluster)}"
         )
 
 
