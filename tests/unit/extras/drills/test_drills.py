@@ -221,6 +221,16 @@ def test_a_drill_that_did_not_count_reports_no_number_of_lost_tasks(run: Run) ->
     ]
 
 
+@pytest.mark.parametrize(("healthy", "passed"), [(3.0, True), (0.0, True), (None, False)])
+def test_a_drill_that_loses_nothing_passes_only_if_the_cluster_recovers(
+    run: Run, healthy: float | None, *, passed: bool
+) -> None:
+    (failed,) = run.outcomes
+    ledger = make("d", {}, [], dead_letters=[], results={}, window=failed.window)
+    assert ledger.passed
+    assert replace(run, outcomes=(replace(failed, ledger=ledger, healthy=healthy),)).passed is passed
+
+
 def test_a_run_that_stopped_early_fails(run: Run) -> None:
     stopped = replace(run, outcomes=(), planned=("poison", "malformed"))
     assert stopped.missing == ("poison", "malformed")
