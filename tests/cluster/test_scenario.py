@@ -359,6 +359,7 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
 
 
 def test_what_a_release_removes_loses_its_access(cluster: LabCluster) -> None:
+    """The last step in CI: it leaves Prometheus on, and the servers still count h2 as a monitor."""
     file, home = cluster.directory / "hosts.yml", cluster.model.home
     hosts, settings = file.read_text(), f"{cluster.variables.read_text()}prometheus: true\n"
     file.write_text(re.sub(r"((?:monitors|schedulers): \{hosts: \{)", r"\1h2: {}, ", hosts))
