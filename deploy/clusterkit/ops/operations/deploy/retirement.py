@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.remote import session
+from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
@@ -132,7 +133,9 @@ def _delete_broker(cluster: Cluster, host: str, job: Job) -> None:
         members = [node.name for node in session.monitor(cluster).nodes()] if cluster.own_broker else []
     except ClusterkitError:
         members = []
-    if members and _node(cluster, host) not in members:
+    # Only a former peer's list counts: an unrelated cluster never had this node, nor its messages.
+    peers = (name for name, machine in deployed.load(cluster).hosts.items() if "brokers" in machine.groups)
+    if any(_node(cluster, peer) in members for peer in peers) and _node(cluster, host) not in members:
         job.sets.append("rabbitmq")
         job.delete("rabbitmq")
         job.commands.append("rm -f bin/rabbitmq*")

@@ -11,6 +11,7 @@ import pytest
 
 from clusterkit.ops.operations.deploy import retirement
 from clusterkit.ops.remote import session
+from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import ClusterUnreachableError
 from tests.unit.ops.conftest import HOSTS
 
@@ -142,7 +143,9 @@ def test_an_inspection_finds_the_recordings_and_only_the_hosts_own_broker(
     assert retirement.facts(run(retirement.inspection(cluster, "h2"), home / "proxy")) == {}
 
 
-@pytest.mark.parametrize(("members", "is_deleted"), [(["h1"], True), (["h1", "h2"], False), (None, False)])
+@pytest.mark.parametrize(
+    ("members", "is_deleted"), [(["h1"], True), (["h1", "h2"], False), (["new"], False), (None, False)]
+)
 def test_deletes_a_broker_only_after_the_cluster_has_forgotten_it(
     cluster: Cluster,
     home: Path,
@@ -156,6 +159,10 @@ def test_deletes_a_broker_only_after_the_cluster_has_forgotten_it(
             raise ClusterUnreachableError("the only broker is being replaced")
         return [SimpleNamespace(name=f"rabbit-test@{cluster.internal_name(host)}") for host in members]
 
+    former = deployed.Deployed(
+        hosts=dict.fromkeys(("h1", "h2"), deployed.Machine(groups=("brokers",), login={}))
+    )
+    monkeypatch.setattr(deployed, "load", lambda _: former)
     monkeypatch.setattr(session, "monitor", lambda _: SimpleNamespace(nodes=nodes))
     job = retirement.of_groups(cluster, "h2", ["brokers"], {"h2": {"broker": 1}})
     assert deleted(job, home) == {name for name in FILES if is_deleted and "rabbitmq" in name}
