@@ -154,7 +154,10 @@ def test_a_retry_can_be_terminated_before_its_first_run_is_settled(
     workers.control.revoke(
         workers.ids[retried], [node], terminate=True, reply=True, timeout=WAIT_TIMEOUT, limit=1
     )
-    assert workers.ids[retried] not in {task["id"] for task in workers.inspect(node, "active")}
+    eventually(
+        lambda: workers.ids[retried] not in {task["id"] for task in workers.inspect(node, "active")},
+        what="the retry has ended",
+    )
 
 
 def test_an_exception_class_that_only_the_pool_process_has_fails_only_its_task(workers: BatchWorkers) -> None:

@@ -123,6 +123,7 @@ class Pool(_Pool):
         if process is None or sig == signal.SIGUSR1 or pid in self._kills:
             return
         self._all_inqueues.discard(process.inqW_fd)
+        self._busy_workers.discard(process.inqW_fd)  # Celery compares the two sizes to find an idle process
         # A thread, because the event loop fires no timers while the broker is unreachable.
         timer = self._kills[pid] = threading.Timer(KILL_AFTER, _kill, (process,))
         timer.daemon = True
@@ -134,8 +135,8 @@ class Pool(_Pool):
         tasks = conclude() if conclude else 1  # first: it may write a job to an idle process
         super().on_job_ready(job, i, obj, inqW_fd)
         process = self._fileno_to_inq.get(inqW_fd)
-        if process is not None and process.pid in self._kills:  # its task has survived the signal, and ended
-            _retire(self, process)
+        if process is not None and process.pid in self._kills and self._state == RUN:
+            _retire(self, process)  # its task has survived the signal, and ended
         if process is None or inqW_fd not in self._all_inqueues or self._state != RUN:
             return
         done = self._done[process] = self._done.get(process, 0) + tasks

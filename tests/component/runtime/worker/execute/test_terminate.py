@@ -76,3 +76,16 @@ def test_a_task_that_survives_the_loss_of_its_message_is_killed(
     monkeypatch.setattr(prefork, "KILL_AFTER", 0.2, raising=False)
     state.requests["b"].cancel(worker.pool)
     assert (worker.settled("c"), worker.fate("b")) == (["ack"], None)
+
+
+def test_the_other_processes_work_while_a_terminated_one_has_its_grace(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefork, "KILL_AFTER", 3_600)
+    monkeypatch.setattr(steppedworker, "step", stubborn)
+    worker = start_worker("unbatched", 2)
+    worker.occupy()
+    worker.until(lambda: state.requests["gate"].time_start)
+    state.requests["gate"].terminate(worker.pool)
+    worker.send("a b")
+    assert (worker.settled("a b"), worker.fate("gate")) == (["ack", "ack"], None)
