@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -105,7 +106,8 @@ def source_files(app: Path) -> set[Path]:
                 files |= {root / name for name in ([named] if isinstance(named, str) else named)}
                 files |= {directory / name for name in _secret_files(reader.raw)}
                 sources.add(host_source.locate(reader.raw["hosts_from"]["inventory"], directory, root))
-    inside = {path for path in map(Path.resolve, files) if app in path.parents and path.is_file()}
+    found = {Path(form(file)) for file in files for form in (os.path.abspath, os.path.realpath)}  # links too
+    inside = {path for path in found if app in path.parents and path.is_file()}
     return inside | {path for source in sources for path in host_source.files(source, app)}
 
 
