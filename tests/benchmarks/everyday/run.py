@@ -6,7 +6,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,8 @@ class Work:
     title: str
     is_optional: bool = False
     """Whether it takes minutes on stock Celery. It then runs only on request, and only on this checkout."""
+    queue: str = "default"
+    """Its node has the prefork pool, unless the queue is `systems.GEVENT`."""
 
 
 WORK: Final = {
@@ -50,6 +52,19 @@ WORK: Final = {
     "logging": Work("logs", 2_000, "2,000 tasks that log ten lines"),
     "django": Work("django", 500, "500 Django tasks with one query"),
 }
+_LARGE: Final = {
+    "dicts": Work("dicts", 250, "An argument of 1,000 small dictionaries"),
+    "tokens": Work("tokens", 250, "1,000 dictionaries, each with a token"),
+    "token-error": Work("token_errors", 100, "Those tokens, and an error that quotes them"),
+    "token-logs": Work("token_logs", 60, "Those tokens, and 20 log lines of 50 kB"),
+}
+WORK.update(_LARGE)
+WORK.update(
+    {
+        f"{name}-gevent": replace(work, title=f"{work.title}, on gevent", queue=systems.GEVENT)
+        for name, work in _LARGE.items()
+    }
+)
 USUAL: Final = [name for name, work in WORK.items() if not work.is_optional]
 
 
@@ -85,23 +100,24 @@ def measure(  # noqa: PLR0913
         MeasureError: A system did not start, a task did not run exactly once, or a result was wrong.
     """
     rows = WORK["django"].count if "django" in names else 0
+    has_gevent = any(WORK[name].queue == systems.GEVENT for name in names)
     with (
         tempfile.TemporaryDirectory(prefix="everyday-") as folder,
-        systems.started(Path(folder), against, port_base, rows, stock=stock) as running,
+        systems.started(Path(folder), against, port_base, rows, stock=stock, gevent=has_gevent) as running,
     ):
         for turn in range(repeats):
             for name in names:
                 for system in running[:: -1 if turn % 2 else 1]:
                     if system.name == KIT or not WORK[name].is_optional:
                         log(f"{name}: {system.name}")
-                        count = _QUICK if quick else WORK[name].count
+                        count = min(_QUICK, WORK[name].count) if quick else WORK[name].count
                         yield run_once(name, count, system, Path(folder) / "producer.log")
 
 
 def run_once(name: str, count: int, system: System, log: Path) -> Result:
     """Run the workload ``name`` with ``count`` tasks."""
     measured = in_turn(
-        [str(system.python), "-m", "everydaywork", WORK[name].function, str(count)],
+        [str(system.python), "-m", "everydaywork", WORK[name].function, str(count), WORK[name].queue],
         system.environment,
         system.processes,
         log,

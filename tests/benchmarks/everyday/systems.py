@@ -11,7 +11,7 @@ import time
 import xmlrpc.client
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +26,9 @@ from tests.support.servers.ports import free_ports
 from tests.support.servers.postgres import VERSIONS, postgres
 
 KIT, STOCK, OTHER = "clusterkit", "stock Celery", "other checkout"
+#: A pool, and the name of its node and its queue.
+GEVENT: Final = "gevent"
+_GREENLETS: Final = 10
 _APP: Final = Path(__file__).parent / "app"
 #: The name of the cluster in each checkout.
 _CLUSTER: Final = "everyday"
@@ -58,6 +61,7 @@ class _Shared:
     django: dict[str, str]
     """The variables of the Django node. Empty if there is none."""
     database: list[psutil.Process]
+    has_gevent: bool = False
 
     @property
     def variables(self) -> dict[str, str]:
@@ -74,8 +78,8 @@ class _Shared:
 
 
 @contextlib.contextmanager
-def started(
-    folder: Path, against: Path | None, port_base: int, rows: int, *, stock: bool = True
+def started(  # noqa: PLR0913
+    folder: Path, against: Path | None, port_base: int, rows: int, *, stock: bool = True, gevent: bool = False
 ) -> Iterator[list[System]]:
     """Run all systems for the duration of the block. With ``rows``, they have a database with that many."""
     shutil.copytree(_APP, folder / "app", ignore=shutil.ignore_patterns("__pycache__"))
@@ -83,6 +87,7 @@ def started(
     checkouts = {KIT: ROOT} | ({OTHER: against} if against else {})
     with contextlib.ExitStack() as stack:
         shared = stack.enter_context(_with_database(folder, rows)) if rows else _Shared(folder, {}, [])
+        shared = replace(shared, has_gevent=gevent)
         inventories = [
             _inventory(folder / str(number) / _CLUSTER, checkout, port_base + 1_000 * number, shared)
             for number, checkout in enumerate(checkouts.values())
@@ -107,7 +112,7 @@ def _with_database(folder: Path, rows: int) -> Iterator[_Shared]:
 
 
 def _inventory(directory: Path, checkout: Path, port_base: int, shared: _Shared) -> Path:
-    settings = {
+    settings: dict[str, Any] = {
         "celery_app": "everydayapp:app",
         "app_source": str(shared.folder / "app"),
         "service_backend": "supervisor",
@@ -121,6 +126,11 @@ def _inventory(directory: Path, checkout: Path, port_base: int, shared: _Shared)
     }
     if not shared.django:
         settings["worker_nodes"] = [{"name": "default", "queues": ["default", "django"], "concurrency": 2}]
+    if shared.has_gevent:
+        settings["queues"][GEVENT] = {}
+        settings["worker_nodes"].append(
+            {"name": GEVENT, "queues": [GEVENT], "pool": GEVENT, "concurrency": _GREENLETS}
+        )
     (directory / "group_vars").mkdir(parents=True)
     (directory / "group_vars" / "all.yml").write_text(yaml.safe_dump(settings), encoding="utf-8")
     shutil.copy(ROOT / "deploy" / "clusters" / "local" / "hosts.yml", directory)
@@ -176,9 +186,14 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
     celery = ["-m", "celery", "--app", "everydayapp:app"]
     worker = [str(kit.python), *celery, "worker", "--concurrency", "2", "--task-events", "--loglevel", "INFO"]
     commands = [[*worker, "--queues", name, "--hostname", f"{name}@stock"] for name in shared.nodes]
+    environments = [environment | variables for variables in shared.nodes.values()]
+    if shared.has_gevent:
+        pool = ["--pool", GEVENT, "--concurrency", str(_GREENLETS)]
+        commands.append([*worker, *pool, "--queues", GEVENT, "--hostname", f"{GEVENT}@stock"])
+        environments.append(environment)
     commands.append([sys.executable, *celery, "flower", "--address=127.0.0.1", f"--port={flower_port}"])
     commands[-1].append("--basic-auth=stock:stock")  # its API needs a login
-    environments = [*(environment | variables for variables in shared.nodes.values()), environment]
+    environments.append(environment)
     with running([server], [environment], log) as valkey:
         _wait_for(log, "Ready to accept connections", 1)
         with running(commands, environments, log) as (*workers, flower):

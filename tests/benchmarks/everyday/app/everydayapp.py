@@ -98,3 +98,16 @@ def query(number: int) -> int:
     value = int(_item_model().objects.get(pk=number).value)
     _record(number)
     return value
+
+
+@app.task(name="notify")
+def notify(number: int, records: list[dict[str, Any]], ending: str = "") -> int:
+    """Take many records. With an ``ending``, quote them in 20 log lines of 50 kB or in an error."""
+    _record(number)
+    if ending == "logs":
+        text = repr(records)[:50_000]
+        for _ in range(20):
+            logger.info("sending %s", text)
+    if ending == "error":
+        raise ValueError(f"bad input: {records!r}")
+    return number + len(records)

@@ -1,4 +1,4 @@
-"""The producer of the benchmark `everyday`: `python -m everydaywork WORK COUNT`.
+"""The producer of the benchmark `everyday`: `python -m everydaywork WORK COUNT QUEUE`.
 
 It warms up, prints "ready", and waits for a line. Then it does the work and prints its times. After another
 line, it verifies every run and result, and exits with an error if one is missing or wrong.
@@ -11,18 +11,21 @@ import os
 import statistics
 import sys
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from celery import chain, chord, group, states
-from everydayapp import RECORD, app, fail, increment, log, query, retry_once, total
+from everydayapp import RECORD, app, fail, increment, log, notify, query, retry_once, total
 
 #: Seconds to wait for tasks or a result.
 TIMEOUT: Final = 240
 #: The tasks of a chain and of a small group, the countdown in seconds, and the paced tasks per second.
 LINKS, MEMBERS, COUNTDOWN, RATE = 10, 100, 7, 50
+#: The records in a large argument.
+RECORDS: Final = 1_000
 
 
 @dataclass
@@ -30,9 +33,11 @@ class Run:
     """One execution of a workload, and the runs and results that it must produce."""
 
     count: int
+    #: The queue of the workloads with large arguments.
+    queue: str = "default"
     #: The argument of each run that must take place.
     runs: list[int] = field(default_factory=list)
-    #: The result that each task id must have.
+    #: The result that each task id must have, or only the class of its exception.
     results: dict[str, Any] = field(default_factory=dict)
     #: The seconds of each call, if the workload times its calls.
     calls: list[float] = field(default_factory=list)
@@ -61,7 +66,8 @@ class Run:
                 if time.monotonic() > deadline:
                     sys.exit(f"task {task_id} has no result")
                 time.sleep(0.01)
-            require(f"the result of {task_id}", repr(found["result"]), repr(expected))
+            result = type(found["result"]) if isinstance(expected, type) else found["result"]
+            require(f"the result of {task_id}", repr(result), repr(expected))
         with self._file.open("rb") as file:
             file.seek(self._start)
             require("the list of runs", sorted(map(int, file)), sorted(self.runs))
@@ -161,16 +167,45 @@ def django(run: Run) -> None:
         run.send(query, number)
 
 
-def main(name: str, count: int) -> None:
+def _notify(run: Run, records: list[dict[str, Any]], ending: str = "") -> None:
+    run.runs += range(run.count)
+    for number in range(run.count):
+        sent = notify.apply_async((number, records, ending), queue=run.queue)
+        run.results[sent.id] = ValueError if ending == "error" else number + RECORDS
+
+
+def dicts(run: Run) -> None:
+    """Send about 100 kB with each task."""
+    records = [
+        {"id": n, "name": f"customer {n}", "email": f"user{n}@example.org", "amount": n * 1.5, "active": True}
+        for n in range(RECORDS)
+    ]
+    _notify(run, records)
+
+
+def tokens(run: Run, ending: str = "") -> None:
+    _notify(run, [{"id": number, "device_token": uuid.uuid4().hex} for number in range(RECORDS)], ending)
+
+
+def token_errors(run: Run) -> None:
+    tokens(run, "error")
+
+
+def token_logs(run: Run) -> None:
+    tokens(run, "logs")
+
+
+def main(name: str, count: int, queue: str) -> None:
     if "CLUSTERKIT_CONFIG" in os.environ:
         from clusterkit.runtime import configure  # noqa: PLC0415 - stock Celery's producer must not import it
 
         configure(app)
     work: Callable[[Run], None] = globals()[name]
-    warm_up = Run(20)
-    (django if work is django else one_group)(warm_up)
+    is_large = work in {dicts, tokens, token_errors, token_logs}
+    warm_up = Run(4 if is_large else 20, queue)
+    (work if is_large or work is django else one_group)(warm_up)
     warm_up.verify()
-    run = Run(count)
+    run = Run(count, queue)
     print("ready", flush=True)  # noqa: T201
     sys.stdin.readline()
     started = time.perf_counter()
@@ -183,4 +218,4 @@ def main(name: str, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(sys.argv[1], int(sys.argv[2]), sys.argv[3])
