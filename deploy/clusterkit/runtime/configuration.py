@@ -240,6 +240,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
     )
     backend.attach(app, cluster)
     masking.extend(cluster.masked_keys)
+    masking.read_variables()
     if versions.DEGRADED and cluster.may_wait_for_broker:
         apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":

@@ -73,3 +73,28 @@ def login(task: Any, ending: str, password: str = "", **options: Any) -> str:
 async def login_async(_ending: str, password: str = "") -> None:
     logger.info("trying %s None", password)
     await asyncio.sleep(600)
+
+
+@app.task(name="plant")  # type: ignore[untyped-decorator]
+def plant(label: str, password: str, dsn: str, **options: Any) -> str:
+    """Repeat the secret in `place`, with `padding`, in the log and in the error or the result."""
+    place, padding = options["place"], options["padding"]
+    secret = {
+        "argument": password,
+        "url": dsn,
+        "nested": options["account"]["api_key"],
+        "variable": os.environ["PLANTED"],
+        "fetched": f"https://example.org/?token={os.environ['FETCHED']}",
+    }[place]
+    text = f"{'x' * padding[0]}/{secret} {'y' * padding[1]}"
+    logger.info("%s", text)
+    if label.startswith("fails"):
+        raise LookupError(text)
+    return text
+
+
+@app.task(name="push")  # type: ignore[untyped-decorator]
+def push(devices: list[dict[str, Any]]) -> None:
+    """Quote the tokens in an error, without their key."""
+    _arrive()
+    raise ValueError(f"bad input: {[device['device_token'] for device in devices]}")

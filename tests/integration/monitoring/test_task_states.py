@@ -137,9 +137,9 @@ def test_a_short_script_announces_its_tasks_at_a_fork_and_at_its_exit(
 def test_groups_and_bulk_calls_are_announced_once_and_in_batches(live: LiveCluster, watch: Watch) -> None:
     app = live.producer()
     submit_many("go", ["x" * 900] * 200, app=app, queue="cpu")
-    members = group([app.signature("go", [number], queue="cpu") for number in range(200)], app=app).delay()
+    members = group([app.signature("go", [], {"n": n}, queue="cpu") for n in range(200)], app=app).delay()
     tasks = watch.wait_for({member.id: "PENDING" for member in members}).values()
-    assert [(task.args.strip("([,])"), task.queue) for task in tasks] == [(str(n), "cpu") for n in range(200)]
+    assert [(task.kwargs, task.queue) for task in tasks] == [(str({"n": n}), "cpu") for n in range(200)]
     assert len(watch.batches) < sum(map(len, watch.batches)) == 400
 
 

@@ -69,7 +69,10 @@ def wait_for(page: Page, path: str, text: str) -> Locator:
 def test_finds_a_queued_task_by_its_argument_and_revokes_a_selection(
     page: Page, cluster: LiveCluster, app: Celery
 ) -> None:
-    wanted = [app.send_task(ECHO, [f"ann@example.org <i id=injected>{n}"], queue="cpu").id for n in (1, 2)]
+    wanted = [
+        app.send_task(ECHO, kwargs={"value": f"ann@example.org <i id=injected>{n}"}, queue="cpu").id
+        for n in (1, 2)
+    ]
     other = app.send_task(ECHO, ["ann@example.org"], argsrepr="(***)", queue="cpu").id
     wait_for(page, "/tasks?state=waiting&queue=cpu", "3 listed of 3 waiting in the broker.")
     page.get_by_role("searchbox").fill("ann@example.org")
@@ -101,7 +104,8 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     page: Page, cluster: LiveCluster, tmp_path: Path
 ) -> None:
     export(Producer(name="client"), ClusterFile.load(cluster.home / "client.json"), tmp_path)
-    script = f"import celery; print(celery.Celery().send_task('{ECHO}', ['order 1042'], countdown=7200).id)"
+    call = f"send_task('{ECHO}', kwargs=dict(value='order 1042'), countdown=7200)"
+    script = f"import celery; print(celery.Celery().{call}.id)"
     (task_id,) = stockcelery.run(script, tmp_path)
     wait_for(page, "/tasks?state=delayed&search=1042", "1 listed of 1 delayed")
     wait_for(page, f"/task/{task_id}", "○ DELAYED")
@@ -119,10 +123,10 @@ def test_cancels_a_countdown_that_a_short_script_sent(
 
 @pytest.mark.gate
 def test_the_list_updates_itself_and_keeps_the_selection(page: Page, app: Celery) -> None:
-    pushed_off, stays = (app.send_task(ECHO, ["selection"], queue="cpu").id for _ in range(2))
+    pushed_off, stays = (app.send_task(ECHO, kwargs={"value": "selection"}, queue="cpu").id for _ in range(2))
     rows = wait_for(page, "/tasks?search=selection&limit=2", "2 tasks.")
     page.get_by_label("Select this page").check()
-    newest = app.send_task(ECHO, ["selection"], queue="cpu").id
+    newest = app.send_task(ECHO, kwargs={"value": "selection"}, queue="cpu").id
     page.get_by_role("link", name="Waiting 3").wait_for()
     boxes = rows.get_by_role("checkbox").evaluate_all("boxes => boxes.map((box) => [box.value, box.checked])")
     assert boxes == [[newest, False], [stays, True], [pushed_off, True]]
@@ -202,7 +206,7 @@ def test_the_commands_combine_the_histories_of_all_monitors(
         return False
 
     old = cluster.model.ports.flower
-    waiting = app.send_task(ECHO, ["monitored"], queue="io").id
+    waiting = app.send_task(ECHO, kwargs={"value": "monitored"}, queue="io").id
     wait_for(page, "/tasks?search=monitored", "1 task.")
     with second_monitor(cluster, tmp_path) as new:
         eventually(lambda: is_recording(new), what="the new monitor records", every=1)
@@ -231,7 +235,7 @@ def test_the_commands_combine_the_histories_of_all_monitors(
 def test_a_viewer_searches_but_cannot_revoke(
     page: Page, cluster: LiveCluster, app: Celery, login: tuple[str, str, str], tmp_path: Path
 ) -> None:
-    task_id = app.send_task(ECHO, ["viewed"], queue="io").id
+    task_id = app.send_task(ECHO, kwargs={"value": "viewed"}, queue="io").id
     wait_for(page, "/tasks?search=viewed", "1 task.")
     with browser.viewer(cluster) as viewer:
         listing = viewer.get("tasks?search=viewed").text

@@ -14,8 +14,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError
 
+from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -120,7 +120,7 @@ class ServerUrl:
         try:
             yield
         except (OSError, AMQPError, redis.RedisError) as error:
-            reason = redacted(str(error) or type(error).__name__, self.secrets)
+            reason = masked(str(error) or type(error).__name__, self.secrets)
             if isinstance(error, MasterNotFoundError):  # redis-py's text lists every connection option
                 reason = "no Sentinel named the master; check its name, and the Sentinels' login and TLS"
             raise ClusterUnreachableError(

@@ -6,13 +6,21 @@ hidden if a header differs from what Celery would generate. The sender does not 
 
 from __future__ import annotations
 
+import contextlib
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from celery import Celery
 
 #: Removes what JSON changes on the way to the worker: tuples become lists, and numeric keys become strings.
 _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
+#: How Celery ends a text that it has cut: perhaps within a string, then with dots and the open brackets.
+_CUT: Final = re.compile(r"(?:\.\.\.'*, )?\.\.\.[\])}',]*[\])}]")
+#: Celery cuts a string after a word, so its text can be this many characters below the limit.
+_LONGEST_WORD: Final = 64
 
 
 def text(app: Celery, request: Any, field: str) -> str | None:
@@ -35,7 +43,33 @@ def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> st
     is_whole = len(shown) < limit and "..." not in shown and "<Unrepresentable" not in shown
     if is_whole and repr(value).translate(_PUNCTUATION) == wanted:
         return None
+    cut = shown.find("...")
+    if cut >= max(limit - _LONGEST_WORD, _LONGEST_WORD) and _CUT.fullmatch(shown, cut):
+        start = ""
+        with contextlib.suppress(Exception):  # the app's own `__repr__`
+            for piece in _pieces(value, limit):
+                if len(start := start + piece) > limit + _LONGEST_WORD:
+                    break
+        if start.translate(_PUNCTUATION).startswith(shown[:cut].translate(_PUNCTUATION)):
+            return None
     from celery.utils.saferepr import saferepr  # noqa: PLC0415 - every command imports this module
 
     generated = saferepr(value, limit, maxlevels=(settings or {}).get("task_repr_maxlevels", 3))
     return None if generated.translate(_PUNCTUATION) == wanted else shown
+
+
+def _pieces(value: Any, limit: int, levels: int = 2) -> Iterator[str]:
+    """Yield the start of the `repr` of ``value``, without some of `_PUNCTUATION`."""
+    if levels and type(value) in {list, tuple}:
+        for position, item in enumerate(value):
+            yield " " if position else ""
+            yield from _pieces(item, limit, levels - 1)
+    elif levels and type(value) is dict:
+        for position, (key, item) in enumerate(value.items()):
+            yield f"{' ' if position else '{'}{key!r}: "
+            yield from _pieces(item, limit, levels - 1)
+        yield "}"
+    elif type(value) in {str, list, tuple}:
+        yield repr(value[:limit])
+    else:
+        yield repr(value) if type(value) in {dict, int, float, bool, type(None)} else "?"

@@ -1,295 +1,360 @@
-"""Shortens a task's arguments for events and pages, and masks the secrets among them (docs/decisions/0061).
+"""The one masker: for events, the history, pages, the audit log and a command's output (docs/decisions/0061).
 
-A *secret* is a value whose key or parameter has a sensitive name. Messages and results keep the real values.
-A ``body`` is that of a decoded message, which starts with the positional and the keyword arguments.
-`producer export` copies this module, `hidden_arguments` and `parameters`.
+A *secret* is a value whose key or parameter has a sensitive name, a URL's password, or one of the inventory's
+`secrets`. Messages and results keep the real values. A ``body`` is that of a decoded message, which starts
+with the positional and the keyword arguments. `producer export` copies this module and those that it imports.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import json
+import os
 import re
 from contextvars import ContextVar
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, quote_plus
+from itertools import chain, compress, islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from uuid import UUID
+from weakref import WeakValueDictionary
 
-from clusterkit.runtime.contract import hidden_arguments, parameters
+from clusterkit.runtime.contract import hidden_arguments, parameters, previews, secret_patterns, secret_values
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
-MASK: Final = "***"
-#: The sensitive names. The inventory's `masked_keys` adds more.
-KEYS: Final = (
-    *("password", "passwd", "passphrase", "secret", "token", "credential", "authorization", "cookie"),
-    *("api_key", "access_key", "private_key", "card_number", "cvv"),
-)
-#: Any other `tokens` is usually a count, such as `max_tokens`.
-_PLURAL: Final = r"(?:(?<![\w-])|(?:access|api|auth|device|refresh|session)[-_ ]?)tokens"
-#: The secrets of the running task, which its error may carry to the later steps of its workflow.
-running: Final[ContextVar[tuple[str, ...]]] = ContextVar("clusterkit_secrets", default=())
-
-#: Characters for the positional arguments, and as many for the keyword arguments. The history keeps 2,000.
-_BUDGET: Final = 1_900
-#: The least characters for an item while there is room: enough for an id, and for a small record.
-_LEAST_TEXT, _LEAST_NESTED = 70, 250
-#: The depth to which nested values are shown.
-_LEVELS: Final = 12
-#: The values that are searched for secrets, outermost first. This bounds the cost of a large message.
-_MAX_VALUES: Final = 2_000
-#: A shorter secret is not masked where a text repeats it, because it would match ordinary words and numbers.
-_MIN_REPEATED: Final = 4
+Secrets: TypeAlias = secret_values.Secrets
+MASK: Final = previews.MASK
+#: Names the variables whose values are secrets. `@NAME` is a variable with the path of a secret file.
+VARIABLE: Final = "CLUSTERKIT_MASKED_VARIABLES"
 #: The built-in tasks that call the signature `task` for each item of `it`.
 MAPS: Final = ("celery.map", "celery.starmap", "celery.chunks")
-#: The length of a name and its value, as in a list of HTTP headers.
-_PAIR: Final = 2
+#: The key in a failed task's record with the task's parameters, for readers that lack the task's code.
+_RECORDED: Final = "parameters"
+NO_SECRETS: Final = Secrets()
+#: The secrets of the running task, which its error may carry to the later steps of its workflow.
+running: Final[ContextVar[Secrets]] = ContextVar("clusterkit_secrets", default=NO_SECRETS)
+
+#: A search goes beyond a cut: to the end of the word, which may be a long value, and by a margin for a name.
+_MARGIN, _LONGEST_VALUE = 256, 4_096
+#: `masked` looks at fewer characters than this before the end that it keeps.
+LOOKBEHIND: Final = 3 * _MARGIN + _LONGEST_VALUE
+#: The values at each depth that are searched for a URL's password, and the items of a map that are shown.
+_MAX_URLS, _MAX_SHOWN = 100, 500
+#: From this depth, the search looks out for containers that it has seen: an object can contain itself.
+_DEEP: Final = 4
+#: Searching fewer values than this again is cheaper than remembering the result.
+_WORTH_REMEMBERING: Final = 32
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _SEQUENCE: Final = (list, tuple)
 _NESTED: Final = (dict, list, tuple)
-#: A quoted string, which may be cut off or have escaped quotes, or else one character.
-_TOKEN: Final = re.compile(r"""(\\{0,7}['"]).*?(?:(?<!\\)\1|$)|[\s\S]""", re.MULTILINE)
+_URL: Final = re.compile(r"""(?<=://)[^\s"']*[^\s"':]""")
 
 
-class _Names:
-    def __init__(self, names: Iterable[str]) -> None:
-        self.names = frozenset(names)
-        words = [re.split("[-_ ]", name.lower()) for name in self.names]
-        #: Searching for these is twenty times as fast as the patterns.
-        self.stems = tuple({parts[0] for parts in words})
-        singular = "|".join("[-_ ]?".join(map(re.escape, parts)) for parts in words)
-        pattern = f"(?i:(?:{singular})(?:(?<!token)s)?|{_PLURAL})(?![a-z])"
-        self.is_sensitive = functools.lru_cache(maxsize=4_096)(re.compile(pattern).search)
-        self.assignment = re.compile(pattern + r"""[\w-]{0,40}(?:(\\{0,7}['"]): ?|=(?!=))""")
-        # A colon alone is not enough: "invalid token: expired" is prose.
-        self.http_header = re.compile(
-            rf"(\b(?:Authorization|Cookie|(?<!-)[Xx]-[\w-]{{0,40}}{pattern}): ?"
-            rf"|{pattern}(?:: ?|=)(?=(?:Bearer|Basic|Token) ))"
-            r"""(?:="[^"\n]*"|[^'"\\\r\n])+"""
-        )
-        self.positions = functools.lru_cache(maxsize=256)(self._positions)
+class _Given(Secrets):
+    """Secrets that a caller lists, however short they are."""
 
-    def _positions(self, task: str, header: str | None) -> tuple[int, ...]:
-        text = parameters.from_header(header).get(task, "")
-        if task in _tasks:
-            text = text or parameters.of_task(_tasks[task])[0]
-        names = text.replace("/, ", "").partition("*")[0].split(",")
-        return tuple(position for position, name in enumerate(names) if self.is_sensitive(name))
+    shortest = 1
 
 
-_names = _Names(KEYS)
+class _OfMessage(Secrets):
+    """The secrets of a message that this process has received, and the texts of its arguments."""
+
+    #: The header values whose identities are the key in `_received`, which no other object may take over.
+    headers: tuple[object, ...] = ()
+    texts: tuple[str, str] | None = None
+
+
+_names = secret_patterns.Names(secret_patterns.KEYS)
+_variables = NO_SECRETS
 _tasks: dict[str, Any] = {}
+#: The searched messages whose secrets a request or a running task still refers to.
+_received: Final[WeakValueDictionary[tuple[int, ...], _OfMessage]] = WeakValueDictionary()
+#: Keeps the latest of them until its request or its task refers to it.
+latest: Final[list[Secrets]] = [NO_SECRETS]
 
 
 def declare(tasks: Mapping[str, Any]) -> None:
     """Take the names of positional arguments from ``tasks`` if a message's sender did not have the code."""
     _tasks.update(tasks)
-    _names.positions.cache_clear()
+    _positions.cache_clear()
 
 
 def extend(names: Collection[str]) -> None:
     """Treat ``names`` as sensitive too, in this whole process."""
     global _names  # noqa: PLW0603
     if not _names.names.issuperset(names):
-        _names = _Names((*_names.names, *names))
+        _names = secret_patterns.Names((*_names.names, *names))
+        _positions.cache_clear()
 
 
-def _sensitive_positions(headers: Any, task: object) -> tuple[int, ...]:
-    header = headers.get(parameters.HEADER)
-    return (
-        _names.positions(task, header if isinstance(header, str) else None) if isinstance(task, str) else ()
-    )
+def read_variables() -> None:
+    """Mask the values of the variables that `VARIABLE` names, in this whole process."""
+    global _variables  # noqa: PLW0603
+    values = []
+    for name in os.environ.get(VARIABLE, "").split():
+        value = os.environ.get(name.removeprefix("@"), "")
+        with contextlib.suppress(OSError):  # the app reports a file that it cannot read
+            values.append(Path(value).read_text("utf-8", "replace") if name.startswith("@") else value)
+    _variables = Secrets(filter(None, values))
+
+
+def has_variables() -> bool:
+    """Return whether this process masks the values of variables, which no reader of its results knows."""
+    return bool(_variables)
+
+
+def is_sensitive(key: object) -> bool:
+    """Return whether a value with the name ``key`` is a secret."""
+    return _names.is_sensitive(key)
+
+
+def masked(text: str, known: Iterable[str] = NO_SECRETS, *, first: int = 0, last: int = 0) -> str:
+    """Return ``text`` with `MASK` for the ``known`` secrets and those that the text identifies.
+
+    With ``first`` or ``last``, return at most that many characters of the start or the end. Only those are
+    searched, and the cut leaves no part of a secret.
+    """
+    start, end, cuts = 0, len(text), []
+    if 0 < first < end:
+        space = text.find(" ", first, first + _LONGEST_VALUE)
+        stop = (first + _LONGEST_VALUE if space < 0 else space) + _MARGIN
+        text, end, cuts = text[:stop], first, [stop] if stop < end else []
+    elif 0 < last < end:
+        nearest = max(end - last - _MARGIN, 0)
+        space = text.rfind(" ", max(nearest - _LONGEST_VALUE, 0), nearest)
+        skipped = max(max(space, nearest - _LONGEST_VALUE) - _MARGIN, 0)
+        text, cuts = text[skipped:], [0] if skipped else []
+        start, end = len(text) - last, len(text)
+    spans = _names.spans(text)
+    for group in (known, _variables):
+        if group:
+            spans += (group if isinstance(group, Secrets) else _Given(group)).spans(text, cuts)
+    if not spans:
+        return text[start:end]
+    parts: list[str] = []
+    position = start
+    for left, right, quote in sorted(spans, key=lambda span: (span[0], -span[1])):
+        if right > position and left < end:
+            if left >= position or not parts:
+                parts += [text[position:left], f"{quote}{MASK}{quote}"]
+            position = right
+    text = "".join(parts) + text[position:end]
+    return text[:first] if first else text[-last:]
+
+
+def without_urls(text: str) -> str:
+    """Return ``text`` masked, and with only the scheme of each URL: a webhook's whole address is a secret."""
+    return masked(_URL.sub(MASK, text))
+
+
+def secrets(headers: Any, body: Any) -> Secrets:
+    """Return the secrets in a received message's arguments. ``headers`` may be a request. Accept any body.
+
+    A message is searched once, for as long as its secrets are in use. Every copy of its headers has the same
+    string objects, and no other message has them.
+    """
+    own = headers.get("id"), headers.get("argsrepr"), headers.get("kwargsrepr")
+    key = id(own[0]), id(own[1]), id(own[2])
+    if _received and (found := _received.get(key)) is not None:
+        return found
+    values, searched = _search(headers, body)
+    if not values and searched < _WORTH_REMEMBERING:
+        return NO_SECRETS
+    found = _OfMessage(values)
+    if all(isinstance(value, str) for value in own):
+        found.headers = own
+        _received[key] = latest[0] = found
+    return found
+
+
+def _search(headers: Any, body: Any) -> tuple[list[str], int]:
+    """Return the secrets in ``body`` as text, and the number of values that were searched."""
+    if isinstance(body, dict):  # protocol 1
+        body = body.get("args"), body.get("kwargs")
+    if not isinstance(body, _SEQUENCE) or not body:
+        return [], 0
+    args = body[0] if isinstance(body[0], _SEQUENCE) else ()
+    kwargs = body[1] if len(body) > 1 else None
+    task = headers.get("task")
+    found = [args[position] for position in _sensitive_positions(headers, task) or () if position < len(args)]
+    if task in MAPS:
+        found += _split_map(headers, kwargs)[1]
+    searched = 0
+    for values, dicts, sequences in _levels([*args, kwargs] if isinstance(kwargs, dict) and kwargs else args):
+        searched += len(values)
+        for value in values[:_MAX_URLS]:
+            if type(value) is str and "://" in value[:_MARGIN]:
+                found += secret_patterns.passwords_in(value[:_LONGEST_VALUE])
+        if dicts and (keys := _names.among(set().union(*dicts))):
+            is_secret = map(keys.__contains__, chain.from_iterable(map(dict.keys, dicts)))
+            found += compress(chain.from_iterable(map(dict.values, dicts)), is_secret)
+        if tables := [rows for rows in sequences if rows and isinstance(rows[0], _SEQUENCE)]:
+            pairs = list(filter(previews.is_pair, chain.from_iterable(tables)))
+            keys = _names.among({pair[0] for pair in pairs})
+            found += [pair[1] for pair in pairs if pair[0] in keys]
+    return _texts(found) if found else [], searched
+
+
+def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
+    """Yield the values at each depth, with the dicts and the sequences among them.
+
+    A depth at a time, because built-in functions then do the work for each value.
+    """
+    seen: set[int] = set()
+    depth = 0
+    while values:
+        kinds = set(map(type, values))
+        if kinds <= _SCALARS:
+            yield values, (), ()
+            return
+        nested = values if kinds == {dict} else [value for value in values if isinstance(value, _NESTED)]
+        if (depth := depth + 1) > _DEEP:
+            unseen = {id(value): value for value in nested if id(value) not in seen}
+            seen.update(unseen)
+            nested = list(unseen.values())
+        sequences = [] if kinds == {dict} else [value for value in nested if not isinstance(value, dict)]
+        dicts = [value for value in nested if isinstance(value, dict)] if sequences else nested
+        yield values, dicts, sequences
+        values = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(sequences)]
+
+
+def _texts(found: list[Any]) -> list[str]:
+    texts: list[str] = []
+    for values, _, _ in _levels(found):
+        if set(map(type, values)) == {str}:
+            return texts + list(values)
+        for value in values:
+            if isinstance(value, bytes):
+                texts += [value.decode(errors="replace"), repr(value)[2:-1]]
+            elif isinstance(value, (str, UUID)) or type(value) is int:
+                with contextlib.suppress(ValueError):  # Python prints no integer of thousands of digits
+                    texts.append(str(value))
+    return texts
+
+
+def for_failure_record(headers: Any) -> dict[str, str]:
+    """Return what a reader of a failed task's record needs to find the secrets among its arguments."""
+    task = headers.get("task")
+    return {_RECORDED: _parameters(headers, task)} if _sensitive_positions(headers, task) else {}
+
+
+def _parameters(headers: Any, task: object) -> str:
+    """Return the parameters of ``task`` that a message or this process has, or else ""."""
+    header, failure = headers.get(parameters.HEADER), headers.get("clusterkit-failure")
+    if not isinstance(task, str):
+        return ""
+    if isinstance(header, str) and (text := parameters.from_header(header).get(task)):
+        return text
+    if task in _tasks:
+        return parameters.of_task(_tasks[task])[0]
+    is_recorded = isinstance(failure, dict) and task == headers.get("task")
+    return str(failure.get(_RECORDED, "")) if is_recorded else ""
+
+
+def _sensitive_positions(headers: Any, task: object) -> tuple[int, ...] | None:
+    """Return the positions of the sensitive parameters of ``task``, or None if they are unknown."""
+    return _positions(_parameters(headers, task))
+
+
+@functools.lru_cache(maxsize=1_024)
+def _positions(text: str) -> tuple[int, ...] | None:
+    names = text.replace("/, ", "").partition("*")[0].split(",")
+    names = [name.strip("() ").partition("=")[0] for name in names]
+    return tuple(position for position, name in enumerate(names) if is_sensitive(name)) if text else None
+
+
+def _mapped_task(kwargs: Any) -> object:
+    signature = kwargs.get("task") if isinstance(kwargs, dict) else None
+    return signature.get("task") if isinstance(signature, dict) else None
 
 
 def _split_map(headers: Any, kwargs: Any) -> tuple[Any, list[Any]]:
     """Return the keyword arguments of one of `MAPS` with its sensitive items masked, and those items."""
-    signature, items = (kwargs.get("task"), kwargs.get("it")) if isinstance(kwargs, dict) else (None, None)
-    positions = _sensitive_positions(headers, signature.get("task")) if isinstance(signature, dict) else ()
-    if not positions or not isinstance(items, _SEQUENCE):
+    positions = _sensitive_positions(headers, _mapped_task(kwargs))
+    if not positions or not isinstance(items := kwargs.get("it"), _SEQUENCE):
         return kwargs, []
-    shown = list(islice(items, _MAX_VALUES))
-    found: list[Any] = []
-    for index, item in enumerate(shown):
-        if headers.get("task") == "celery.map":
-            if 0 in positions:
-                found.append(item)
-                shown[index] = MASK
-        elif isinstance(item, _SEQUENCE):
-            found += [item[position] for position in positions if position < len(item)]
-            shown[index] = _without(item, positions)
+    if headers.get("task") == "celery.map":
+        if 0 not in positions:
+            return kwargs, []
+        return kwargs | {"it": [MASK] * min(len(items), _MAX_SHOWN)}, list(items)
+    calls = [item for item in items if isinstance(item, _SEQUENCE)]
+    found = [call[position] for call in calls for position in positions if position < len(call)]
+    shown = [
+        _without(item, positions) if isinstance(item, _SEQUENCE) else item for item in items[:_MAX_SHOWN]
+    ]
     return kwargs | {"it": shown}, found
 
 
 def _without(args: Any, positions: tuple[int, ...]) -> list[Any]:
-    return [MASK if position in positions else item for position, item in enumerate(args)]
-
-
-def secrets(headers: Any, body: Any) -> tuple[str, ...]:
-    """Return the secrets in a message's arguments as text. ``headers`` may be a request. Accept any body."""
-    if isinstance(body, dict):  # protocol 1
-        body = body.get("args"), body.get("kwargs")
-    if not isinstance(body, (list, tuple)) or not body:
-        return ()
-    args = body[0] if isinstance(body[0], (list, tuple)) else ()
-    task = headers.get("task")
-    found: list[Any] = _split_map(headers, body[1])[1] if task in MAPS and len(body) > 1 else []
-    values = [*body[1:2], *args[:_MAX_VALUES]]
-    for position in _sensitive_positions(headers, task):
-        found += args[position : position + 1]
-    for value in values:  # grows during the loop
-        if isinstance(value, _NESTED) and value:
-            if isinstance(value, dict):
-                found += [value[key] for key in islice(value, _MAX_VALUES) if _is_sensitive(key)]
-            elif isinstance(value[0], _SEQUENCE):
-                found += [item[1] for item in islice(value, _MAX_VALUES) if _is_sensitive_pair(item)]
-            values += islice(_items(value), max(_MAX_VALUES - len(values), 0))
-    return _leaves(found) if found else ()
-
-
-def _leaves(found: list[Any]) -> tuple[str, ...]:
-    for value in found:
-        if isinstance(value, _NESTED):
-            found += islice(_items(value), max(_MAX_VALUES - len(found), 0))
-    texts = {str(value) for value in found if isinstance(value, (str, UUID)) or type(value) is int}
-    for value in found:
-        if isinstance(value, bytes):
-            texts |= {value.decode(errors="replace"), repr(value)[2:-1]}
-    return tuple(texts)
-
-
-def _is_sensitive(key: object) -> bool:
-    return isinstance(key, str) and _names.is_sensitive(key[-100:]) is not None
-
-
-def _is_sensitive_pair(item: Any) -> bool:
-    return (
-        isinstance(item, _SEQUENCE) and len(item) == _PAIR and _is_sensitive(item[0]) and " " not in item[0]
-    )
-
-
-def _items(nested: Any) -> Any:
-    return nested.values() if isinstance(nested, dict) else nested
-
-
-def masked(text: str, known: tuple[str, ...] = ()) -> str:
-    """Return ``text`` without ``known`` secrets, or values as in `'token': 1`, `token=1` and `Cookie: 1`."""
-    if known:
-        for form in _forms(known):
-            text = text.replace(form, MASK)
-    if ("=" not in text and ":" not in text) or not any(map(text.lower().__contains__, _names.stems)):
-        return text
-    text = _names.http_header.sub(rf"\1{MASK}", text)
-    parts, position = [], 0
-    while match := _names.assignment.search(text, position):
-        end, mark = _end_of_value(text, match.end()), match[1] or ""
-        parts += [text[position : match.end()], f"{mark}{MASK}{mark}" if end > match.end() else ""]
-        position = end
-    return "".join(parts) + text[position:]
-
-
-@functools.lru_cache(maxsize=4)
-def _forms(known: tuple[str, ...]) -> list[str]:
-    """Return each secret and each of its lines, also as `repr`, JSON and URLs escape them. Longest first."""
-    forms = {
-        part for secret in known for part in (secret, *secret.splitlines(), secret.removeprefix("Bearer "))
-    }
-    forms = {form for form in forms if len(form.strip()) >= _MIN_REPEATED}
-    forms |= {escape(form, safe="", errors="replace") for form in forms for escape in (quote, quote_plus)}
-    for _ in range(2):  # an error's `repr` escapes its message again
-        forms |= {
-            new for old in forms for new in (repr(old)[1:-1], json.dumps(old)[1:-1], old.replace("'", "\\'"))
-        }
-    return sorted(forms, key=len, reverse=True)
-
-
-def _end_of_value(text: str, start: int) -> int:
-    depth = 0
-    for token in _TOKEN.finditer(text, start):
-        is_closing_quote = token[1] and text[start : token.start()] not in {"", "b"}
-        if token[0] == "\n" or (not depth and (token[0] in ",;&)]}> " or is_closing_quote)):
-            return token.start()
-        if token[0] in "([{":
-            depth += 1
-        elif token[0] in ")]}":
-            depth -= 1
-    return len(text)
+    return [MASK if position in positions else item for position, item in enumerate(islice(args, _MAX_SHOWN))]
 
 
 def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
-    """Return the texts of a message's positional and keyword arguments.
+    """Return the texts of a received message's positional and keyword arguments.
 
     They are the headers `argsrepr` and `kwargsrepr`, unless Celery has cut those or they have a secret. The
     body never replaces a header that the caller wrote. Without a ``body``, only the headers are masked.
     """
+    if not isinstance(body, _SEQUENCE) or len(body) <= 1:
+        return _arguments(headers, (None, None), secrets(headers, body))
+    known = secrets(headers, body)
+    if not isinstance(known, _OfMessage):
+        return _arguments(headers, body, known)
+    known.texts = known.texts or _arguments(headers, body, known)
+    return known.texts
+
+
+def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tuple[str, str]:
+    """Return the `arguments` for an event. Without the names of the positional ones, their text is empty.
+
+    A message that is being sent is searched anew, because its sender may have changed the same objects.
+    """
     task = headers.get("task")
-    known, positions = secrets(headers, body), _sensitive_positions(headers, task)
-    if not isinstance(body, (list, tuple)) or len(body) <= 1:
-        body = None, None
-    args, kwargs = headers.get("argsrepr") or "", headers.get("kwargsrepr") or ""
-    if positions and not body[0] and args not in ("", "()", "[]"):
+    whole = body if isinstance(body, _SEQUENCE) and len(body) > 1 else (None, None)
+    is_unnamed = _sensitive_positions(headers, task) is None
+    if is_unnamed and not hidden_arguments.mask(whole[0], headers.get("argsrepr")):
+        headers = headers if headers.get("argsrepr") in ("()", "[]") else {**headers, "argsrepr": ""}
+    if is_received and not is_unnamed:
+        args, kwargs = arguments(headers, body)
+    else:
+        values = _search(headers, body)[0] if whole[1] or headers.get("argsrepr") else []
+        if is_unnamed and whole[1] and isinstance(whole[0], _SEQUENCE):  # a keyword may repeat any of them
+            values += [value for value in whole[0] if isinstance(value, str)]
+        args, kwargs = _arguments(headers, whole, Secrets(values) if values else NO_SECRETS)
+    if task in MAPS and _sensitive_positions(headers, _mapped_task(whole[1])) is None:
+        kwargs = kwargs if hidden_arguments.mask(whole[1], headers.get("kwargsrepr")) else ""
+    return args, kwargs
+
+
+def from_headers(headers: Any, body: Any = (None, None)) -> tuple[str, str]:
+    """Return `argsrepr` and `kwargsrepr`, unmasked. Hide one with secrets that only ``body`` can locate."""
+    task = headers.get("task")
+    args, kwargs = str(headers.get("argsrepr") or ""), str(headers.get("kwargsrepr") or "")
+    if not body[0] and args not in {"", "()", "[]"} and _sensitive_positions(headers, task):
         args = f"({MASK})"
-    shown: Any = body[1]
-    if task in MAPS:
-        shown, _ = _split_map(headers, body[1])
+    if task in MAPS and not body[1]:
         called = parameters.from_header(str(headers.get(parameters.HEADER)))
-        if not body[1] and any(_sensitive_positions(headers, name) for name in called):
+        if any(_sensitive_positions(headers, name) for name in called):
             kwargs = f"{{{MASK}}}"
-    return _text(str(args), body[0], known, positions), _text(str(kwargs), body[1], known, (), shown)
+    return args, kwargs
 
 
-def _text(
-    header: str, value: Any, known: tuple[str, ...], positions: tuple[int, ...], shown: Any = None
-) -> str:
-    if not (known or "..." in header) or not (header and isinstance(value, _NESTED) and value):
-        return masked(header, known)
-    if hidden_arguments.mask(value, header) is not None:
-        return masked(header, known)
-    if not isinstance(value, dict):
-        shown = tuple(_without(value, positions))
-    return _shortened(shown or value, _BUDGET, known)
+def _arguments(headers: Mapping[str, Any], body: Any, known: Secrets) -> tuple[str, str]:
+    task = headers.get("task")
+    args, kwargs = from_headers(headers, body)
+    mask = functools.partial(masked, known=known)
+    if _is_replaced(args, body[0], known):
+        positions = _sensitive_positions(headers, task) or ()
+        shown = body[0] if isinstance(body[0], dict) else tuple(_without(body[0], positions))
+        args = previews.of(shown, is_sensitive, mask)
+    if _is_replaced(kwargs, body[1], known):
+        kwargs = previews.of(_split_map(headers, body[1])[0] if task in MAPS else body[1], is_sensitive, mask)
+    return masked(args, known), masked(kwargs, known)
 
 
-def _shortened(value: Any, budget: int, known: tuple[str, ...], levels: int = _LEVELS) -> str:
-    """Return the masked `repr` of ``value`` in about ``budget`` characters. Short items get theirs first."""
-    if not isinstance(value, _NESTED):
-        is_text = isinstance(value, str)
-        text = masked(value[: 2 * _BUDGET] if is_text else _repr(value), known)
-        while len(shown := repr(text) if is_text else text) > max(budget, _LEAST_TEXT):
-            text = f"{text[: len(text) * max(budget, _LEAST_TEXT) // len(shown) - 5]}..."
-        return shown
-    is_dict = isinstance(value, dict)
-    pairs = list(
-        islice(value.items() if isinstance(value, dict) else enumerate(value), budget // 4 if levels else 0)
-    )
-    texts, left = {}, budget - len("[, ...]")
-    for done, index in enumerate(sorted(range(len(pairs)), key=lambda index: _weight(pairs[index][1]))):
-        key, item = pairs[index]
-        label = f"{_shortened(key, 0, known, 0)}: " if is_dict else ""
-        share = max(left // (len(pairs) - done), min(left, _LEAST_NESTED if isinstance(item, _NESTED) else 0))
-        if _is_sensitive(key):
-            item = MASK
-        elif not is_dict and levels < _LEVELS and _is_sensitive_pair(item):
-            item = [item[0], MASK] if isinstance(item, list) else (item[0], MASK)
-        text = label + _shortened(item, max(share - len(label) - 2, 0), known, levels - 1)
-        left -= len(text) + 2
-        if left < 0:
-            break
-        texts[index] = text
-    inner = ", ".join([*(texts[index] for index in sorted(texts)), *["..."][: len(value) - len(texts)]])
-    if isinstance(value, tuple):
-        return f"({inner},)" if len(value) == 1 else f"({inner})"
-    return f"{{{inner}}}" if is_dict else f"[{inner}]"
-
-
-def _weight(item: object) -> int:
-    if isinstance(item, _NESTED):
-        return _LEAST_NESTED
-    return len(item) if isinstance(item, (str, bytes)) and len(item) > _LEAST_TEXT else 0
-
-
-def _repr(value: object) -> str:
-    try:
-        return repr(value[: 2 * _BUDGET] if isinstance(value, bytes) else value)[: 2 * _BUDGET]
-    except Exception:  # noqa: BLE001 - the app's own `__repr__`
-        return f"<{type(value).__name__}>"
+def _is_replaced(header: str, value: Any, known: Secrets) -> bool:
+    """Return whether a preview of ``value`` is shown instead of Celery's text in ``header``."""
+    is_unfit = bool(known) or "..." in header
+    has_both = is_unfit and bool(header) and isinstance(value, _NESTED) and bool(value)
+    return has_both and hidden_arguments.mask(value, header) is None

@@ -25,14 +25,16 @@ MASKED_KEYS: Final = "clusterkit_masked_keys"
 _DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")
 
 
-def described(headers: Mapping[str, Any], routing_key: str | None, body: Any = None) -> dict[str, Any]:
+def described(
+    headers: Mapping[str, Any], routing_key: str | None, body: Any = None, *, is_received: bool = True
+) -> dict[str, Any]:
     """Return the fields of `task-sent` and `task-received` for a message of protocol 2.
 
     ``body`` is decoded, if it is available. Secrets are masked, and what the caller hid stays hidden.
     `published` identifies the message among those with the same task id.
     """
     get = headers.get
-    args, kwargs = masking.arguments(headers, body)
+    args, kwargs = masking.announced(headers, body, is_received=is_received)
     return {
         "name": get("shadow") or get("task"),
         "args": args,

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
 MASK: Final = "***"
 #: Characters for the positional arguments, and as many for the keyword arguments. The history keeps 2,000.
@@ -50,15 +50,19 @@ class _Preview:
         if levels and type(value) is dict and (record := self._record(value, budget)):
             return record
         is_dict = isinstance(value, dict)
-        items = value.items() if isinstance(value, dict) else enumerate(value)
-        pairs = list(islice(items, budget // 4 if levels else 0))
-        weights = [_LEAST_NESTED if isinstance(item, _NESTED) else _weight(item) for _, item in pairs]
+        items = list(
+            islice(value.values() if isinstance(value, dict) else value, budget // 4 if levels else 0)
+        )
+        keys = list(islice(value, len(items))) if is_dict else range(len(items))
+        order: Iterable[int] = range(len(items))
+        if not set(map(type, items)).issubset(_NESTED):
+            order = sorted(order, key=list(map(_weight, items)).__getitem__)
         texts, left = {}, budget - len("[, ...]")
-        for done, index in enumerate(sorted(range(len(pairs)), key=weights.__getitem__)):
-            key, item = pairs[index]
+        for done, index in enumerate(order):
+            key, item = keys[index], items[index]
             label = f"{self.text(key, 0, 0)}: " if is_dict else ""
             least = _LEAST_NESTED if isinstance(item, _NESTED) else 0
-            share = max(left // (len(pairs) - done), min(left, least))
+            share = max(left // (len(items) - done), min(left, least))
             if is_dict and self._is_sensitive(key):
                 item = MASK
             elif not is_dict and levels < _LEVELS and is_pair(item) and self._is_sensitive(item[0]):
@@ -107,6 +111,8 @@ class _Preview:
 
 
 def _weight(item: object) -> int:
+    if isinstance(item, _NESTED):
+        return _LEAST_NESTED
     return len(item) if isinstance(item, (str, bytes)) and len(item) > _LEAST_TEXT else 0
 
 

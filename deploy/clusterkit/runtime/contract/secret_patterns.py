@@ -56,7 +56,7 @@ _LAST_WORD: Final = re.compile(r"""[^\s'"]{4,}(?=$|['"])""", re.MULTILINE)
 #: A password may have a `/` or an `@` that is not escaped. A cut may have removed the `@` that ends it.
 _LOGIN: Final = re.compile(
     r"""://(?P<user>[^/\s:'"\[?]{0,256}):(?!\d{1,5}(?:[/?#,;:'"\s.]|\Z))(?P<password>[^\s"@]{1,2000}?)"""
-    r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z)|\n\[\.\.\. )"""
+    r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z))"""
     r"""|://(?:(?<=http://)|(?<=https://))(?P<token>[^/\s:'"@?]{1,2000})@"""
 )
 #: A user name of this length is a token, as in `https://TOKEN:x-oauth-basic@host`.
@@ -67,8 +67,6 @@ _OTHERS: Final = {
     "sig": re.compile(r"""[?&](?:x-\w+-)?sig(?:nature)?=([^\s&'"\\)]+)"""),
     # pydantic cuts out the middle of a long input, and with it the names that identify a secret.
     "input_value=": re.compile(r"input_value=([^\n]{0,80}?\.\.\.[^\n]{0,80}?), input_type="),
-    # The name of a value that `size_limits.shortened` has cut is in the part that was left out.
-    " left out ...]\n": re.compile(r""" left out \.\.\.\]\n([^\s'"@&]{1,200})['"@&]"""),
 }
 
 
@@ -103,7 +101,7 @@ class Names:
 
     def spans(self, text: str) -> list[Span]:
         """Return where ``text`` has secrets, as in `'token': 1`, `token=1`, `Cookie: 1` and `://me:1@`."""
-        if "=" not in text and ":" not in text and "--" not in text and "...]" not in text:
+        if "=" not in text and ":" not in text and "--" not in text:
             return []
         # A search that ignores case is ten times as slow. `lower` can change the length of other characters.
         lower = (text if text.isascii() else text.encode("ascii", "replace").decode()).lower()

@@ -18,8 +18,6 @@ from clusterkit.runtime.contract import secret_patterns
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from clusterkit.runtime.contract.secret_patterns import Span
-
 #: A shorter secret is found only as a whole word: 2045 is not a part of 120456.
 _UNMISTAKABLE: Final = 12
 #: Up to this many secrets are searched for one by one.
@@ -92,11 +90,11 @@ class Secrets(frozenset[str]):
             return [part[-_LONGEST_ANCHOR:] for part in self._forms]
         return [max(_WORD.findall(part), key=len, default="")[-_LONGEST_ANCHOR:] for part in self._forms]
 
-    def spans(self, text: str, cuts: Iterable[int] = ()) -> list[Span]:
-        """Return where ``text`` has a secret, or a fragment beside a mark of a cut or a position in ``cuts``."""
+    def spans(self, text: str, cuts: Iterable[int] = ()) -> list[secret_patterns.Span]:
+        """Return where ``text`` has a secret, or a fragment of one at a marked cut or one of ``cuts``."""
         if not self._parts:
             return []
-        spans: list[Span] = []
+        spans: list[secret_patterns.Span] = []
         for form in self._forms if len(self._parts) <= _FEW else self._candidates(text, spans):
             start = text.find(form)
             while start >= 0:
@@ -110,7 +108,7 @@ class Secrets(frozenset[str]):
                 spans += self._fragments(text, before, after)
         return spans
 
-    def _candidates(self, text: str, spans: list[Span]) -> list[str]:
+    def _candidates(self, text: str, spans: list[secret_patterns.Span]) -> list[str]:
         """Add the items of ``text`` that are secrets to ``spans``. Return the forms that others may have."""
         if self._items:
             others = set()
@@ -131,8 +129,8 @@ class Secrets(frozenset[str]):
         }
         return _escaped(compress(self._forms, map(pieces.__contains__, self._anchors)))
 
-    def _fragments(self, text: str, before: int, after: int) -> Iterator[Span]:
-        """Yield the start of a secret that ends at ``before``, and the end of one that starts at ``after``."""
+    def _fragments(self, text: str, before: int, after: int) -> Iterator[secret_patterns.Span]:
+        """Yield the start of a secret that is cut at ``before``, and the end of one from ``after``."""
         joined = self._joined
 
         def longest(piece: str, *, from_end: bool) -> int:

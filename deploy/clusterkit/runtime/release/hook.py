@@ -22,9 +22,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.masking import masked
+from clusterkit.runtime.contract.secret_patterns import passwords_in
 from clusterkit.runtime.core.config import app_setup, url_variables
 from clusterkit.runtime.release.environment import text_of, with_files
-from clusterkit.runtime.release.redaction import passwords_in, redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -90,7 +91,7 @@ def run(order: HookOrder) -> list[CommandResult]:
         environment, directory = prepare(variables, json.loads(order.cluster_file), folder)
         for command in order.commands:
             code, output = run_command(command, environment, order.time_limit, directory)
-            results.append(CommandResult(command, code, redacted(output, secrets)[-_MAX_OUTPUT:]))
+            results.append(CommandResult(command, code, masked(output, secrets, last=_MAX_OUTPUT)))
             if code:
                 break
     return results

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -10,7 +11,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from clusterkit.runtime.contract import masking, parameters
+from clusterkit.runtime.contract import masking, notices, parameters, secret_patterns, size_limits
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE
 
 SECRET = "s3cret/'\"\\ é"
@@ -18,7 +19,7 @@ SECRET = "s3cret/'\"\\ é"
 
 def message(*args: Any, **kwargs: Any) -> tuple[dict[str, Any], Any]:
     """Return the headers and the body that a worker gets from stock Celery."""
-    sent = Celery(set_as_current=False).amqp.as_task_v2("id", "task", args, kwargs)
+    sent = Celery(set_as_current=False).amqp.as_task_v2(str(uuid4()), "task", args, kwargs)
     return sent.headers, json.loads(json.dumps(sent.body))
 
 
@@ -96,8 +97,8 @@ def test_masks_an_assignment_in_any_text(text: str, expected: str) -> None:
 
 
 def test_the_list_of_keys_can_be_extended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masking, "_names", masking._Names(masking.KEYS))
-    assert masking.secrets(*message(tax_id="1", token="2")) == ("2",)
+    monkeypatch.setattr(masking, "_names", secret_patterns.Names(secret_patterns.KEYS))
+    assert masking.secrets(*message(tax_id="1", token="2")) == {"2"}
     masking.extend(["tax-id"])
     assert set(masking.secrets(*message(tax_id="1", token="2"))) == {"1", "2"}
 
@@ -112,7 +113,7 @@ def test_accepts_objects_that_only_pickle_can_send() -> None:
 
     token = uuid4()
     sent = Celery(set_as_current=False).amqp.as_task_v2("id", "task", (Array(),), {"token": token})
-    assert masking.secrets(sent.headers, sent.body) == (str(token),)
+    assert masking.secrets(sent.headers, sent.body) == {str(token)}
     assert masking.arguments(sent.headers, sent.body)[1] == "{'token': '***'}"
 
 
@@ -150,7 +151,7 @@ def test_masks_an_http_header_in_any_text(text: str, expected: str) -> None:
 def test_masks_a_value_in_a_list_of_pairs(value: Any) -> None:
     pairs = [("Accept", "json"), ("Authorization", value), ("Your password", "Dear Ann")]
     headers, body = message(pairs, ["token", "name"])
-    assert masking.secrets(headers, body) == (str(value),)
+    assert masking.secrets(headers, body) == {str(value)}
     assert masking.arguments(headers, body)[0] == (
         "([['Accept', 'json'], ['Authorization', '***'], ['Your password', 'Dear Ann']], ['token', 'name'])"
     )
@@ -162,12 +163,13 @@ def test_masks_the_items_of_a_map_by_the_parameters_of_its_task(name: str, value
     is_map = name == "celery.map"
     headers, body = message(task={"task": "login"}, it=[value if is_map else ("ann", value)])
     headers |= {"task": name, parameters.HEADER: "login(password)" if is_map else "login(user, password)"}
-    assert masking.secrets(headers, body) == (str(value),)
+    assert masking.secrets(headers, body) == {str(value)}
     shown = "'***'" if is_map else "['ann', '***']"
     assert masking.arguments(headers, body)[1] == f"{{'task': {{'task': 'login'}}, 'it': [{shown}]}}"
     assert masking.arguments(headers, None)[1] == "{***}"
     headers[parameters.HEADER] = "login(user, page)"
-    assert masking.secrets(headers, body) == ()
+    headers["id"] = str(uuid4())  # another message
+    assert not masking.secrets(headers, body)
     assert masking.arguments(headers, None)[1] == headers["kwargsrepr"]
 
 
@@ -183,3 +185,108 @@ def test_accepts_a_malformed_map(task: Any, items: Any) -> None:
 def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
     value = b"s3cret\xff\xc3\xa9"
     assert "s3cret" not in masking.masked(repeat(value), masking.secrets({}, ((), {"token": value})))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("no postgres://app:s3cret@db:5432/shop", "no postgres://app:***@db:5432/shop"),
+        ("'x+y://:a@b/c@db', 'ann@example.org'", "'x+y://:***@b/c@db', 'ann@example.org'"),
+        ("mysql://app:a/b@c@db/shop", "mysql://app:***@db/shop"),
+        ("https://s3cret@example.org/1", "https://***@example.org/1"),
+        ("https://s3cret0123456789abcdef:x@example.org", "https://***@example.org"),
+        ("('amqp://app:s3c...',)", "('amqp://app:***...',)"),
+        ("GET /maps?key=s3cret&zoom=2 key=name", "GET /maps?key=***&zoom=2 key=name"),
+        ("/a?X-Amz-Signature=s3cret", "/a?X-Amz-Signature=***"),
+        ("secretkey=a pwd=b auth=c jwt=d", "secretkey=*** pwd=*** auth=*** jwt=***"),
+        ("password: sesame\ntoken: s3cret1, user: ann", "password: ***\ntoken: ***, user: ann"),
+        ("password = 'a b'", "password = ***"),
+        ("İ TOKEN=a", "İ TOKEN=***"),
+        ("[input_value={'a': 's3c...ret'}, input_type=dict]", "[input_value=***, input_type=dict]"),
+    ],
+)
+def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
+    assert masking.masked(text) == masking.masked(expected) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "http://host:8080/a@b http://host:80?to=ann@example.org ssh://git@host http://[::1]:80/@ann",
+        "author=ann AUTHOR=ann auth_method=ldap jwt_algorithm=HS256 max_tokens=5 tokenizer=a",
+        "TokenError: 401000, invalid password: too short, the token is gone, password = read()",
+        "[input_value='abc', input_type=str]",
+        "120456 2045-01-01 1.2045 cus_2045 8a-2045-4b customers order-123",
+    ],
+)
+def test_changes_no_unrelated_value(text: str) -> None:
+    known = masking.secrets(*message(next_token=2045, tokens=["customer", "order-12"]))
+    assert masking.masked(text, known) == text
+    assert masking.masked("2045, customer\\norder-12.", known) == "***, ***\\n***."
+
+
+def test_masks_a_urls_password_that_an_error_repeats() -> None:
+    known = masking.secrets(*message("postgres://app:p%40ssw0rd@db"))
+    assert masking.masked("p@ssw0rd is wrong for app", known) == "*** is wrong for app"
+
+
+@pytest.mark.parametrize("form", ["tok{:029x}", "{:016x}:APA/+=", "Bearer {:016x}", "Push[{:016x}]"])
+def test_finds_each_of_many_secrets(form: str) -> None:
+    tokens = [form.format(number * 7_919**3) for number in range(1, 5_000)]
+    known = masking.secrets(*message(tokens=tokens))
+    text = f"cus_1 {tokens[-2:]} /bot{tokens[9]}/ {urlencode({'q': tokens[5]})}"
+    assert masking.masked(text, known) == "cus_1 ['***', '***'] /bot***/ q=***"
+
+
+def test_searches_a_received_message_once_and_a_sent_one_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    searches, search = [], masking._search
+    monkeypatch.setattr(masking, "_search", lambda *call: searches.append(call) or search(*call))
+    headers, body = message(token="first", note="second")
+    headers[parameters.HEADER] = "task(token, note)"
+    notices.described(headers, "default", body)
+    assert masking.secrets(dict(headers), json.loads(json.dumps(body))) == {"first"}
+    assert len(searches) == 1
+    body[1]["token"], headers["kwargsrepr"] = "second", "{'token': 'second', 'note': 'second'}"
+    assert "second" not in notices.described(headers, "default", body, is_received=False)["kwargs"]
+
+
+def test_searches_only_the_parts_of_an_error_that_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    lengths, spans = [], masking._names.spans
+    monkeypatch.setattr(masking._names, "spans", lambda text: lengths.append(len(text)) or spans(text))
+    tokens = [f"s3cret{number:020}" for number in range(20_000)]
+    text = size_limits.masked(repr(tokens), masking.secrets({}, ((), {"tokens": tokens})))
+    assert sum(lengths) < 2 * size_limits.LONGEST_TEXT
+    assert set(text.partition("\n")[0] + text.rpartition("\n")[2]) <= set("[]'*, ")
+
+
+def test_a_process_without_the_tasks_code_reports_no_positional_arguments() -> None:
+    headers, body = message("ann", "s3cret", note="a")
+    assert masking.announced(headers, body, is_received=False) == ("", "{'note': 'a'}")
+    assert masking.announced(headers, None, is_received=False)[0] == ""
+    assert masking.announced(headers | {"argsrepr": "(own)"}, body, is_received=False)[0] == "(own)"
+    headers[parameters.HEADER] = "task(user, password, note=...)"
+    assert masking.announced(headers, body, is_received=False)[0] == "('ann', '***')"
+    assert masking.announced(*message("s3cret", note="s3cret"), is_received=False) == ("", "{'note': '***'}")
+    headers, body = message(task={"task": "login"}, it=["s3cret"])
+    assert masking.announced(headers | {"task": "celery.map"}, body, is_received=False) == ("()", "")
+
+
+def test_masks_the_values_of_the_inventorys_secrets(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("first line\nsecond line\n")
+    monkeypatch.setattr(masking, "_variables", masking.NO_SECRETS)
+    variables = {"A": "s3cret", "B": str(tmp_path / "key"), "C": "plain", masking.VARIABLE: "A @B UNSET"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    masking.read_variables()
+    assert masking.masked("s3cret, second line, plain") == "***, ***, plain"
+
+
+@pytest.mark.parametrize("name", ["args", "kwargs"])
+def test_a_long_text_of_the_caller_hides_the_arguments(name: str) -> None:
+    def call(note: str) -> tuple[dict[str, Any], Any]:
+        records = [{"id": number, "note": note if number == 20 else "a b"} for number in range(900)]
+        return message(records) if name == "args" else message(records=records)
+
+    headers, body = call("private")
+    assert "private" in "".join(masking.arguments(headers, body))
+    assert "private" not in "".join(masking.arguments(call("hidden")[0], body))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint
 from clusterkit.ops.state.credentials import app_environment
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
 from clusterkit.runtime.core.config import app_setup
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 #: Starts a worker node or the scheduler. Celery's options follow.
 RUN: Final = "clusterkit-worker run"
+#: A shorter value of an `env_file` that only looks like a secret, as in `KEY_PREFIX=shop`, is not masked.
+_SHORTEST_GUESS: Final = 12
 
 
 def node_file(
@@ -93,4 +96,17 @@ class App:
         if packed := environment.packed(self.environment.of(name)):
             service["command"] = f"{self.programs}/python -I -m {environment.COMMAND} {service['command']}"
             service["secret_environment"] = {environment.VARIABLE: packed}
+        if masked := self._masked_variables(name):
+            service["environment"][masking.VARIABLE] = " ".join(masked)
         return service
+
+    def _masked_variables(self, service: str) -> list[str]:
+        """Return the variables whose values ``service`` masks, in the form of `masking.VARIABLE`."""
+        variables = self.environment.of(service)
+        declared = app_environment.declared(self.cluster)
+        own = declared.get(service, declared[app_environment.COMMON])
+        return [
+            name if environment.text_of(variables[name]) == variables[name] else f"@{name}"
+            for name in sorted(app_environment.secret_names(self.cluster, variables))
+            if isinstance(own.get(name), app_environment.Origin) or len(variables[name]) >= _SHORTEST_GUESS
+        ]

@@ -18,9 +18,9 @@ from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.operations.deploy.throwaway import HOST
 from clusterkit.ops.remote import log_files, session
 from clusterkit.ops.state.credentials import app_environment
+from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.release import environment, trial
-from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -169,7 +169,7 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
                 if errors:
                     receiver, traceback = next(iter(errors.items()))
                     advice = f"fix it, or {problems.ignore_start_error(receiver)}"
-                    return f"a signal receiver failed; {advice}\n{_end(redacted(traceback, _secrets(app)))}"
+                    return f"a signal receiver failed; {advice}\n{_end(masked(traceback, _secrets(app)))}"
                 if errors is not None and probe.successful():
                     return ""
                 problem = "does not answer control commands" if errors is None else "failed its probe"
@@ -177,7 +177,7 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
                 problem = f"not ready after {timeout:g} s (`canary.start_timeout`)"
     if probe:
         probe.forget()  # or it would unsubscribe after the store has stopped
-    return f"{problem}\n{_end(redacted(process.output(), _secrets(app)))}".rstrip()
+    return f"{problem}\n{_end(masked(process.output(), _secrets(app)))}".rstrip()
 
 
 def _start_errors(cluster: Cluster, operator: Celery, service: Service) -> dict[str, str] | None:

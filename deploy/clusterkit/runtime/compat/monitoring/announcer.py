@@ -61,7 +61,8 @@ def task_sent(
     name = str(headers.get("task"))
     if "id" in headers and getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
         masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
-        send(connection, "task-sent", headers["id"], notices.described(headers, routing_key, body))
+        fields = notices.described(headers, routing_key, body, is_received=False)
+        send(connection, "task-sent", headers["id"], fields)
 
 
 def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callable[..., Any]:

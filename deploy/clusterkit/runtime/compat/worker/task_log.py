@@ -178,9 +178,7 @@ def _template(logger: logging.Logger, second: int) -> _Template | None:
         and formatter._fmt.endswith("%(message)s")
         and _TEMPLATE_FIELDS.issuperset(_FIELD.findall(formatter._fmt))
     )
-    # `worker.execute.log_lines` has a filter that changes nothing, and has no use for these lines.
-    filters = [each for each in handler.filters if not getattr(each, "is_passive", False)]
-    if not is_plain or logger.filters or filters or _is_instrumented(type(logger)):
+    if not is_plain or logger.filters or handler.filters or _is_instrumented(type(logger)):
         return None
     record = logger.makeRecord(logger.name, logging.INFO, "", 0, "", (), None)
     record.created, record.msecs = second, _MILLISECONDS

@@ -21,7 +21,6 @@ from celery.contrib.abortable import ABORTED
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.result import ResultSet
 from celery.utils.log import get_logger
-from celery.utils.saferepr import saferepr
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime.compat.app import apps
@@ -29,17 +28,14 @@ from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
 from clusterkit.runtime.contract import (
     hidden_arguments,
-    masking,
     migrations,
     publish_ids,
     size_limits,
-    stored_results,
 )
-from clusterkit.runtime.contract.attempts import LONGEST_VALUE
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.store import overwrites, revokes
+from clusterkit.runtime.core.store import masked_results, overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
     failing_if_full,
     retry_timeout_of,
@@ -161,36 +157,6 @@ def _mark_finished_groups(group: Any) -> None:
         group.on_ready()
 
 
-def _summary(request: Any, secrets: tuple[str, ...]) -> dict[str, Any]:
-    """Return the fields of `result_extended`, without stamps and with the arguments as short texts."""
-    fields = {
-        "name": request.get("task"),
-        "worker": request.get("hostname"),
-        "retries": request.get("retries"),
-        "queue": (request.get("delivery_info") or {}).get("routing_key"),
-    }
-    longest = size_limits.LONGEST_SUMMARY
-    for field, header in zip(("args", "kwargs"), masking.arguments(request, None), strict=True):
-        # Another client library sends no header, and a chain's step that was never sent has none.
-        has_header = isinstance(request.get(f"{field}repr"), str)
-        text = masking.masked(header if has_header else saferepr(request.get(field), longest), secrets)
-        fields[field] = text if len(text) <= longest else f"{text[: longest - 3]}..."
-    return fields
-
-
-def _masked(request: Any, result: Any, traceback: Any, secrets: tuple[str, ...]) -> dict[str, str]:
-    """Return the value of `stored_results.MASKED`. A reader of the result cannot find the ``secrets``."""
-    args, kwargs = masking.arguments(request, (request.get("args"), request.get("kwargs")))
-    if request and not isinstance(request.get("argsrepr"), str):
-        args, kwargs = (_summary(request, secrets)[field] for field in ("args", "kwargs"))
-    if isinstance(result, dict) and "exc_type" in result:
-        value = stored_results.error_text(result)
-    else:
-        value = "" if result is None else saferepr(result, size_limits.LONGEST_TEXT)
-    value, traceback = (masking.masked(text, secrets) for text in (value, str(traceback or "")))
-    return {"args": args, "kwargs": kwargs, "result": value[:LONGEST_VALUE], "traceback": traceback}
-
-
 class Backend(EncodingBackend):
     """A Celery result backend for Redis that also records which tasks are revoked.
 
@@ -283,8 +249,6 @@ class Backend(EncodingBackend):
         if state == ABORTED:  # the caller may not write results; `read_state` finds this entry
             self.record_revokes([revokes.ABORT + task_id])
             return result
-        if state != states.SUCCESS:
-            traceback = traceback and size_limits.shortened(str(traceback))
         if request and not hasattr(request, "get"):  # Celery accepts any object, such as a worker's `Request`
             request = Context(getattr(request, "request_dict", None) or vars(request))
         meta = self.result_meta(result=result, state=state, traceback=traceback, request=request)
@@ -315,9 +279,10 @@ class Backend(EncodingBackend):
         """
         meta: dict[str, Any] = super().result_meta(result, state, traceback, request, **options)
         call = request or {}  # Celery stores the failure of a chord's body without a request
-        secrets = masking.secrets(call, (call.get("args"), call.get("kwargs"))) + masking.running.get()
-        if secrets:
-            meta[stored_results.MASKED] = _masked(call, result, traceback, secrets)
+        secrets = masked_results.secrets_of(call)
+        meta |= masked_results.shown(call, meta, secrets)
+        if traceback and state != states.SUCCESS:  # after masking, which needs what is beside the cut
+            meta["traceback"] = size_limits.shortened(str(traceback))
         if not request:
             return meta
         meta |= publish_ids.marks(request)
@@ -327,7 +292,7 @@ class Backend(EncodingBackend):
         if is_early and SENT in meta and (request.get("chain") or request.get("callbacks")):
             meta.setdefault(FIRST_SENT, meta.pop(SENT))  # so that it does not pass `publish_ids.succeeded`
         if "args" not in meta:
-            return meta | _summary(request, secrets)
+            return meta | masked_results.summary(request, secrets)
         for field in ("args", "kwargs"):
             if meta[field] and (text := hidden_arguments.text(self.app, request, field)) is not None:
                 meta[field] = text

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from kombu import Message
 
-from clusterkit.runtime.contract import store_keys
+from clusterkit.runtime.contract import masking, store_keys
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.core.backoff import Backoff
@@ -112,7 +112,9 @@ class Recorder:
 
         ``ran`` is true if the task started and raised the error itself.
         """
-        detail = without_arguments(str(error))[:LONGEST_REASON]
+        # The body is not decoded again: the request of a task that has run still has its secrets.
+        secrets = masking.secrets(message.headers or {}, None)
+        detail = masking.masked(without_arguments(str(error)), secrets, first=LONGEST_REASON)
         task = (message.headers or {}).get("task")
         if isinstance(task, str) and task in self._app.tasks:  # any other name is the sender's choice
             counters.went_wrong(task, "rejected", f"{type(error).__name__}: {detail}")

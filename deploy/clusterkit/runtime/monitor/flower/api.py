@@ -37,8 +37,8 @@ _ENDS: Final = {
 #: A parameter of `/api/tasks`, and a qualifier in its `search` -> the field of `Filter`.
 _PARAMETERS: Final = {"taskname": "name", "workername": "node", "state": "state"}
 _QUALIFIERS: Final = {"worker": "node", "state": "state"}
-#: The replies of `inspect` that have the real arguments of tasks.
-_TASK_LISTS: Final = ("active", "reserved", "scheduled")
+#: The replies of `inspect` that are not masked. `conf` has the arguments of periodic tasks, and any setting.
+_UNMASKED: Final = ("active", "reserved", "scheduled", "conf")
 
 
 def flower_fields(task: Task) -> dict[str, object]:
@@ -169,16 +169,16 @@ class _Result(TaskResult):
 
 class _Workers(ListWorkers):
     def write(self, chunk: object) -> None:
-        """Leave the nodes' tasks out of the answer to a viewer."""
+        """Leave the nodes' tasks and settings out of the answer to a viewer."""
         if isinstance(chunk, dict) and not self.current_user.may_act:
-            chunk = {name: _without_tasks(replies) for name, replies in chunk.items()}
+            chunk = {name: _for_viewer(replies) for name, replies in chunk.items()}
         super().write(chunk)
 
 
-def _without_tasks(replies: object) -> object:
+def _for_viewer(replies: object) -> object:
     if not isinstance(replies, dict):  # with `status=1`
         return replies
-    return {method: reply for method, reply in replies.items() if method not in _TASK_LISTS}
+    return {method: reply for method, reply in replies.items() if method not in _UNMASKED}
 
 
 #: These precede Flower's own routes.

@@ -132,6 +132,8 @@ def _parsed(fields: Mapping[str, object]) -> Result:
     progress = _progress(value) if status == "PROGRESS" else None
     if isinstance(masked := fields.get(stored_results.MASKED), dict):
         fields, value = {**fields, **masked}, masked.get("result")
+        if progress and "description" in masked:
+            progress["step"] = _shown(masked["description"]) or None
     return Result(
         status,
         sent=number(fields.get(SENT)),
@@ -193,5 +195,4 @@ def _shown(value: object) -> str:
         return ""
     value = json.loads(json.dumps(value), object_hook=_unwrapped)
     written = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    written = masking.masked(written[: 2 * LONGEST_VALUE])
-    return f"{written[:LONGEST_VALUE]}…" if len(written) > LONGEST_VALUE else written
+    return masking.masked(written, first=LONGEST_VALUE) + ("…" if len(written) > LONGEST_VALUE else "")

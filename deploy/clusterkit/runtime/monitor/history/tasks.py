@@ -197,7 +197,8 @@ class Task:
         return attempt if is_new_state else None
 
     def _describe(self, call: Call) -> None:
-        self.name, self.args, self.kwargs = call.name, call.args, call.kwargs
+        # A process without the task's code reports no positional arguments.
+        self.name, self.args, self.kwargs = call.name, call.args or self.args, call.kwargs or self.kwargs
         self.due, self.expires = call.due, call.expires
         self.queue = call.queue or self.queue
         self.sent = call.sent or self.sent

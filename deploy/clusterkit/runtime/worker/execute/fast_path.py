@@ -203,6 +203,8 @@ class Call:
     attempt: Attempt = field(init=False)
     events: tuple[str, str, str] | None = None
     """The JSON text of the task's events, around the values that are known only after it has run."""
+    secrets: masking.Secrets = masking.NO_SECRETS
+    """Kept from the search for the events, so that the task does not repeat that search."""
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
@@ -244,6 +246,7 @@ def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[st
 def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
     described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
     described |= call.attempt.to_event()
+    call.secrets = masking.latest[0]
     published = described.pop("published") or "null"
     common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
     clock = shared.clock + _EVENTS * position

@@ -1,28 +1,46 @@
 """Collects the last lines that each running task logs (docs/decisions/0061).
 
-A filter at the end of each log handler's own filters sees what that handler is about to write, and lets it
-pass. Celery turns printed text into log records. A context variable tells concurrent tasks apart.
+Each log handler's `format` is wrapped, to see what the handler is about to write. Celery turns printed text
+into log records. A context variable tells concurrent tasks apart.
 """
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import logging
+import logging.handlers
 import os
 import time
 from collections import deque
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from celery.app.log import TaskFormatter
+from celery.utils.log import ColorFormatter
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
+from clusterkit.runtime.core.config.json_log import JsonLines
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 #: Enough of the shortest lines to fill `LONGEST_LOG`.
 _MAX_LINES: Final = 256
-#: Characters kept until the main process has masked the text, so that the final cut splits no secret.
-_LONGEST: Final = 2 * LONGEST_LOG
-#: Each line is a list of one item: its record, and then that record's `_parts`.
-Lines = deque[list[Any]]
+#: Characters kept of a line until it is masked, so that the final cut splits no secret.
+_LONGEST: Final = LONGEST_LOG + masking.LOOKBEHIND
+#: The formatters that write a record's message unchanged. Any other may redact it.
+_STOCK: Final = frozenset({type(None), logging.Formatter, ColorFormatter, TaskFormatter, JsonLines})
+
+
+class _Line(NamedTuple):
+    created: float
+    level: str
+    """Empty if ``text`` is a whole line from the app's own formatter."""
+    text: str
+
+
+Lines = deque[_Line]
 current: Final[ContextVar[Lines | None]] = ContextVar("clusterkit_log_lines", default=None)
 _attached_in: set[int] = set()
 
@@ -32,58 +50,49 @@ def begin() -> Lines:
     if (pid := os.getpid()) not in _attached_in:  # this late, so that the app has set up its logging
         for logger in (logging.root, *logging.root.manager.loggerDict.copy().values()):
             for handler in getattr(logger, "handlers", ()):
-                if not isinstance(handler, logging.NullHandler):
-                    handler.addFilter(keep)
+                if _writes_its_format(handler) and getattr(handler.format, "func", None) is not _format:
+                    handler.format = functools.partial(_format, handler, handler.format)
         _attached_in.add(pid)
     lines: Lines = deque(maxlen=_MAX_LINES)
     current.set(lines)
     return lines
 
 
-def keep(record: logging.LogRecord) -> bool:
-    """Add ``record`` to the running task's lines, unless it is Celery's own report of the task's outcome."""
+def _writes_its_format(handler: logging.Handler) -> bool:
+    """Return whether the output of ``handler`` is what it formats. Another `emit` may still redact that."""
+    is_standard = getattr(handler.emit, "__module__", "") in {"logging", "logging.handlers"}
+    return is_standard and not isinstance(handler, logging.handlers.QueueHandler)
+
+
+def _format(
+    handler: logging.Handler, original: Callable[[logging.LogRecord], str], record: logging.LogRecord
+) -> str:
+    """Format ``record``, and add it to the running task's lines unless Celery reports the task's outcome."""
+    written = original(record)
     lines = current.get()
-    if lines is None or record.name == "celery.app.trace":
-        return True
-    if lines:
-        previous = lines[-1]
-        if previous[0] is record:  # at a second handler
-            return True
-        # By now a handler has formatted the record. Keeping it would keep its arguments and frames alive.
-        previous[0] = _parts(previous[0])
-    lines.append([record])
-    return True
-
-
-keep.is_passive = True  # type: ignore[attr-defined]
-
-
-def _parts(record: Any) -> Any:
-    if type(record) is tuple:
-        return record
-    message = getattr(record, "message", None)
-    if message is None:  # the app's formatter does not set it
-        message = "(a message that cannot be formatted)"
-        with contextlib.suppress(Exception):
-            message = record.getMessage()
-    message = f"{message}\n{record.exc_text}" if record.exc_text else str(message)
-    return record.created, record.levelname, _end(message)
-
-
-def _end(text: str) -> str:
-    """Return the end of ``text``. Mask it before a cut, because a part of a secret is not recognized."""
-    if len(text) > _LONGEST and (secrets := masking.running.get()):
-        text = masking.masked(text, secrets)
-    return text[-_LONGEST:]
+    if lines is None or record.name == "celery.app.trace" or not isinstance(written, str):
+        return written
+    is_stock = type(handler.formatter) in _STOCK and type(handler).format is logging.Handler.format
+    if lines and lines[-1].created is record.created:  # the record, or a copy of it, at a second handler
+        if is_stock or not lines[-1].level:
+            return written
+        lines.pop()
+    if is_stock:
+        message = f"{record.message}\n{record.exc_text}" if record.exc_text else record.message
+        lines.append(_Line(record.created, record.levelname, message[-_LONGEST:]))
+    else:
+        lines.append(_Line(record.created, "", written[-_LONGEST:]))
+    return written
 
 
 def text(lines: Lines) -> str:
-    """Return the end of ``lines``, each with its UTC time and its level."""
-    texts, length = [], 0
-    for (line,) in reversed(lines.copy()):
-        created, level, message = _parts(line)
-        texts.append(f"{time.strftime('%H:%M:%S', time.gmtime(created))} {level} {message}")
-        length += len(texts[-1])
-        if length > _LONGEST:
+    """Return the masked end of ``lines``. A line in a stock format has only its UTC time and its level."""
+    texts: list[str] = []
+    left, secrets = LONGEST_LOG, masking.running.get()
+    for created, level, line in reversed(lines.copy()):
+        label = f"{time.strftime('%H:%M:%S', time.gmtime(created))} {level} " if level else ""
+        texts.append(label + masking.masked(line, secrets, last=left))
+        left -= len(label) + len(line) + 1
+        if left <= 0:
             break
-    return _end("\n".join(reversed(texts)))
+    return "\n".join(reversed(texts))[-LONGEST_LOG:]

@@ -26,7 +26,6 @@ from clusterkit.runtime.compat.worker.request import BaseRequest, decoded_body, 
 from clusterkit.runtime.contract import attempts, masking, notices, size_limits
 from clusterkit.runtime.contract.attempts import LONGEST_LOG, LONGEST_VALUE, Attempt, State
 from clusterkit.runtime.contract.counters import counters, sender_of
-from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import ENTRY, SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.store import periodic_runs, rejections
@@ -53,7 +52,7 @@ class Usage(NamedTuple):
     cpu: float | None = None
     memory: int | None = None
     log: str = ""
-    """Unmasked, and empty after a success."""
+    """Masked, and empty after a success."""
 
 
 @dataclass(slots=True)
@@ -151,13 +150,11 @@ def _conclude(request: EndingRequest, ending: Ending, *, is_kept: bool) -> tuple
     elif isinstance(error, Retry):
         attempt.due, error = _due(error, request), error.exc
     if error and attempt.state is not State.SUCCESS:
-        attempt.error = request.masked(without_arguments(safe_repr(get_pickled_exception(error))))[
-            :LONGEST_VALUE
-        ]
+        attempt.error = request.masked(safe_repr(get_pickled_exception(error)))[:LONGEST_VALUE]
     attempt.detail = _shortened(request.masked(rejected.get("detail") or request.detail))
     attempt.runtime, attempt.cpu, attempt.memory, log = request.usage
     if attempt.state in _EXPLAINED:
-        attempt.log = request.masked(log).encode(errors="replace")[-LONGEST_LOG:].decode(errors="ignore")
+        attempt.log = log.encode(errors="replace")[-LONGEST_LOG:].decode(errors="ignore")
         attempt.log_lost = bool(request.detail) and attempt.runtime is None
     if attempt.state is State.SUCCESS:
         attempt.runtime = None  # the event has Celery's
@@ -232,10 +229,13 @@ class EndingRequest(BaseRequest):
         is_again = bool(self.delivery_info["redelivered"])
         self.attempt = received(self.request_dict, decoded_body(self), self.hostname, redelivered=is_again)
         self._secrets = masking.secrets(self.request_dict, decoded_body(self))  # the task may change the body
+        self._masked: dict[str, str] = {"": ""}
 
     def masked(self, text: str) -> str:
-        """Return ``text`` without the secrets in the task's arguments."""
-        return masking.masked(text, self._secrets)
+        """Return ``text`` masked, and no longer than `size_limits.shortened` would make it."""
+        if text not in self._masked:  # the event, the attempt and the failed task's record repeat an error
+            self._masked[text] = size_limits.masked(text, self._secrets)
+        return self._masked[text]
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[Ending]:

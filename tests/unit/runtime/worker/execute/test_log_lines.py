@@ -6,6 +6,8 @@ import io
 import logging
 import weakref
 from collections.abc import Iterator
+from logging.handlers import QueueHandler
+from queue import Queue
 
 import pytest
 
@@ -56,21 +58,47 @@ def test_keeps_only_the_end(logger: logging.Logger, padding: int) -> None:
         logger.error("%s%d", "x" * padding, number)
     text = log_lines.text(lines)
     assert text.endswith("299")
-    assert LONGEST_LOG <= len(text) <= 2 * LONGEST_LOG
+    assert len(text) == LONGEST_LOG
 
 
 @pytest.mark.parametrize("length", [5_000, 50_000])
 def test_a_cut_leaves_no_part_of_a_long_secret(logger: logging.Logger, length: int) -> None:
-    known = ("a" * length + "s3cret",)
+    known = masking.Secrets(["a" * length + "s3cret"])
     previous = masking.running.set(known)
     try:
         lines = log_lines.begin()
         for _ in range(3):
             logger.error("using %s", *known)
-        text = masking.masked(log_lines.text(lines), known)
+        text = log_lines.text(lines)
     finally:
         masking.running.reset(previous)
-    assert {line[9:] for line in text.splitlines()} == {"ERROR using ***"}
+    assert text[9:] == "ERROR ***"
+
+
+class Redacting(logging.Formatter):
+    """Hides an address in the finished line."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return super().format(record).replace("ann@example.org", "[email]")
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_keeps_a_line_as_the_apps_formatter_wrote_it(logger: logging.Logger, position: int) -> None:
+    logger.handlers[position].setFormatter(Redacting("%(levelname)s: %(message)s"))
+    lines = log_lines.begin()
+    logger.error("mailing %s", "ann@example.org")
+    assert log_lines.text(lines) == "ERROR: mailing [email]"
+
+
+def test_keeps_nothing_from_a_handler_that_may_redact_later(logger: logging.Logger) -> None:
+    class Own(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            self.format(record)
+
+    logger.handlers = [Own(), QueueHandler(Queue())]
+    lines = log_lines.begin()
+    logger.error("mailing ann@example.org")
+    assert log_lines.text(lines) == ""
 
 
 def test_a_traceback_opens_at_the_apps_frames() -> None:

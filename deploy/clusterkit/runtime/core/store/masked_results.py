@@ -1,0 +1,58 @@
+"""The masked texts that are stored with a result, because its reader cannot find the task's secrets."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery.utils.saferepr import saferepr
+
+from clusterkit.runtime.contract import masking, size_limits, stored_results
+from clusterkit.runtime.contract.attempts import LONGEST_VALUE
+
+
+def secrets_of(request: Any) -> masking.Secrets:
+    """Return the secrets of the task of ``request``, and those of the task that is storing its state."""
+    return masking.secrets(request, (request.get("args"), request.get("kwargs"))) + masking.running.get()
+
+
+def summary(request: Any, secrets: masking.Secrets) -> dict[str, Any]:
+    """Return the fields of `result_extended`, without stamps and with the arguments as short texts."""
+    fields = {
+        "name": request.get("task"),
+        "worker": request.get("hostname"),
+        "retries": request.get("retries"),
+        "queue": (request.get("delivery_info") or {}).get("routing_key"),
+    }
+    longest = size_limits.LONGEST_SUMMARY
+    for field, header in zip(("args", "kwargs"), masking.from_headers(request), strict=True):
+        # Another client library sends no header, and a chain's step that was never sent has none.
+        has_header = isinstance(request.get(f"{field}repr"), str)
+        whole = header if has_header else saferepr(request.get(field), 2 * longest)
+        text = masking.masked(whole, secrets, first=longest)
+        fields[field] = text if len(whole) <= longest else f"{text[: longest - 3]}..."
+    return fields
+
+
+def shown(request: Any, meta: dict[str, Any], secrets: masking.Secrets) -> dict[str, dict[str, str]]:
+    """Return the field `stored_results.MASKED` for the result ``meta``, or {} if it has no secret."""
+    if not secrets and not masking.has_variables():
+        return {}
+    result = meta.get("result")
+    if isinstance(result, dict) and "exc_type" in result:
+        value = stored_results.error_text(result)
+    else:
+        value = "" if result is None else saferepr(result, 2 * LONGEST_VALUE, maxlevels=0)
+    texts = {
+        "result": masking.masked(value, secrets, first=LONGEST_VALUE),
+        "traceback": size_limits.masked(str(meta.get("traceback") or ""), secrets),
+    }
+    if isinstance(result, dict) and isinstance(step := result.get("description"), str):  # of a progress bar
+        texts["description"] = masking.masked(step, secrets, first=LONGEST_VALUE)
+    is_extended = "args" in meta
+    if secrets or is_extended or masking.MASK in "".join(texts.values()):
+        if request and not isinstance(request.get("argsrepr"), str):
+            texts |= {name: text for name, text in summary(request, secrets).items() if name.endswith("args")}
+        else:
+            args, kwargs = masking.arguments(request, (request.get("args"), request.get("kwargs")))
+            texts |= {"args": args, "kwargs": kwargs}
+    return {stored_results.MASKED: texts} if secrets or masking.MASK in "".join(texts.values()) else {}

@@ -1,0 +1,32 @@
+"""A page shows no secret of a stored result, although its process does not know the secrets."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from clusterkit.runtime.contract import masking
+from clusterkit.runtime.core.store import masked_results
+from clusterkit.runtime.monitor.history import results
+
+
+@pytest.mark.parametrize(
+    "meta",
+    [
+        {"status": "SUCCESS", "result": {"a": [{"b": {"c": ["s3cret"]}}]}},
+        {"status": "SUCCESS", "result": None, "args": ["s3cret"], "kwargs": {}},
+        {"status": "FAILURE", "result": {"exc_type": "E", "exc_message": ["s3cret"]}, "traceback": "s3cret"},
+        {"status": "PROGRESS", "result": {"current": 1, "total": 2, "description": "using s3cret"}},
+    ],
+)
+def test_masks_the_inventorys_secret(monkeypatch: pytest.MonkeyPatch, meta: dict[str, Any]) -> None:
+    request = {"task": "any", "args": meta.get("args", []), "kwargs": {}}
+    monkeypatch.setattr(masking, "_variables", masking.Secrets(["another"]))
+    assert masked_results.shown(request, meta, masking.NO_SECRETS) == {}
+    monkeypatch.setattr(masking, "_variables", masking.Secrets(["s3cret"]))
+    stored = json.dumps(meta | masked_results.shown(request, meta, masking.NO_SECRETS)).encode()
+    shown = str(results.parse(stored))
+    assert "***" in shown
+    assert "s3cret" not in shown
