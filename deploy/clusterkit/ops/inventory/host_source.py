@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.model import GROUPS
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -131,11 +132,7 @@ def read(
         log.seek(0)
         printed, answer = log.read(), output.read()
     causes = [f"no answer within {timeout:g} s"] if is_hung else _CAUSE.findall(printed)
-    # The login and the query of a URL may have a token.
-    causes += [
-        re.sub(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\S+", "***", f"the script printed: {line}")
-        for line in _LAST_WORDS.findall(printed)
-    ]
+    causes += [masking.without_urls(f"the script printed: {line}") for line in _LAST_WORDS.findall(printed)]
     # Ansible does not evaluate such text if it comes from a cloud's tags, but would in the file of `write`.
     if has_template := not own and re.search(r'"([^"]+)": "(?:[^"\\]|\\.)*?(\{[{%#]|#jinja2)', answer):
         causes = [f"a host's {has_template[1]} has a template that Ansible does not trust"]

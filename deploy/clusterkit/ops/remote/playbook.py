@@ -30,9 +30,9 @@ from clusterkit.ops.state import identity, lock
 from clusterkit.ops.state.credentials import existing
 from clusterkit.ops.state.credentials.app_environment import secret_names
 from clusterkit.ops.state.sharing import shared
+from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.release.environment import text_of, unpacked
-from clusterkit.runtime.release.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -228,9 +228,9 @@ class Failure:
         """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
-        lines = [redacted(str(self._cause.get("msg") or "failed"), self.secrets)]
+        lines = [masked(str(self._cause.get("msg") or "failed"), self.secrets)]
         for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
-            output = redacted(str(self._cause.get(stream) or ""), self.secrets)
+            output = masked(str(self._cause.get(stream) or ""), self.secrets)
             lines += [f"    {line}" for line in end_of(output, _TAIL)]
         return "\n".join(lines)
 
@@ -590,7 +590,7 @@ def app_start_error(outcome: Outcome, secrets: list[str]) -> AppStartError | Non
         return None
     lines = (f"{failure.host}: {failure.message}" for failure in deduplicate(outcome.failures))
     return AppStartError(
-        redacted("\n".join(lines), secrets),
+        masked("\n".join(lines), secrets),
         outcome.plays,
         next_step="fix the error above in the app or its settings, then run the command again",
         lost=(failure.host for failure in outcome.failures if failure.result.get("unreachable")),
@@ -618,9 +618,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         )
     if any(failure.result.get(_HOST_KEY_REFUSED) for failure in outcome.failures):
         return PlaybookError(
-            redacted(
-                "\n".join(f"{failure.host}: {failure.message}" for failure in outcome.failures), secrets
-            ),
+            masked("\n".join(f"{failure.host}: {failure.message}" for failure in outcome.failures), secrets),
             outcome.plays,
             next_step=host_keys.NEXT_STEP,
         )
@@ -631,7 +629,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
 
         return import_failure.explain(
             "the app failed to load, so the release was not activated:",
-            redacted(str(outcome.failures[0]), secrets),
+            masked(str(outcome.failures[0]), secrets),
             cluster,
         )
     logs = cluster.command("cluster logs")
@@ -639,7 +637,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if any(_BROKER_REMEDY.search(str(failure.result)) for failure in outcome.failures):
         next_step = "run the `clusterkit broker` command that the error names"
     return app_start_error(outcome, secrets) or PlaybookError(
-        redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),
+        masked("\n".join(map(str, deduplicate(outcome.failures))), secrets),
         outcome.plays,
         next_step=next_step,
         lost=(failure.host for failure in outcome.failures if failure.result.get("unreachable")),

@@ -25,6 +25,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -45,9 +46,6 @@ _NAMES = (
     "{GITHUB_TRIGGERING_ACTOR} via {GITHUB_SERVER_URL}/{GITHUB_REPOSITORY}/actions/runs/{GITHUB_RUN_ID}",
     "{GITLAB_USER_LOGIN} via {CI_JOB_URL}",
 )
-_HIDDEN = "***"
-_SECRET_OPTION = re.compile(r"(?i)^-{0,2}[\w-]*(password|passphrase|secret|token|credential|api-?key)[\w-]*$")
-_LOGIN_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=_password=)[^&;\s]+")
 
 
 @dataclass
@@ -122,23 +120,22 @@ def without_secrets(arguments: list[str]) -> str:
     for argument in arguments:
         name, equals, _ = argument.partition("=")
         if hide:
-            masked.append(_HIDDEN)
-        elif equals and _SECRET_OPTION.match(name):
-            masked.append(f"{name}={_HIDDEN}")
+            masked.append(masking.MASK)
+        elif equals and _is_secret_option(name):
+            masked.append(f"{name}={masking.MASK}")
         else:
-            masked.append(hide_logins(argument))
-        hide = not hide and not equals and argument.startswith("-") and bool(_SECRET_OPTION.match(argument))
+            masked.append(masking.masked(argument))
+        hide = not hide and not equals and argument.startswith("-") and _is_secret_option(argument)
     return " ".join(shlex.quote(each) if len(each.split()) != 1 else each for each in masked)
 
 
-def hide_logins(text: str) -> str:
-    """Mask the user name and password of each URL in ``text``."""
-    return _LOGIN_IN_URL.sub(_HIDDEN, text)
+def _is_secret_option(word: str) -> bool:
+    return bool(re.fullmatch(r"[\w-]+", word)) and masking.is_sensitive(word)
 
 
 def summary(error: BaseException) -> str:
-    """Return the first line of the error message, with credentials in URLs masked."""
-    return hide_logins(next(iter(str(error).splitlines()), type(error).__name__))
+    """Return the first line of the error message, with secrets masked."""
+    return masking.masked(next(iter(str(error).splitlines()), type(error).__name__))
 
 
 def path(cluster: Cluster) -> Path:

@@ -349,7 +349,7 @@ class Notifier:
         """Report the attempt of a delivery that no worker has ended."""
         request = notification.request
         body = request.args, request.kwargs
-        text = masking.masked(repr(error), masking.secrets(request, body))
+        text = masking.masked(repr(error), masking.secrets(request, body), first=attempts.LONGEST_VALUE)
         attempt = attempts.Attempt(
             attempts.State(notification.state),
             node=rejection.node if rejection else "",

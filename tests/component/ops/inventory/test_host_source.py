@@ -288,7 +288,7 @@ def test_refuses_a_misspelt_name_in_a_pattern_but_not_an_unmatched_wildcard(team
 
 def test_shows_only_the_last_line_of_a_failed_script(team: Team) -> None:
     team.runs("printf '%s\\n' $TOKEN '' \"401 from https://me:$TOKEN@cmdb/?key=$TOKEN\" >&2; exit 1")
-    assert team.inventory.problems[-1] == "the script printed: 401 from https://***@cmdb/?***"
+    assert team.inventory.problems[-1] == "the script printed: 401 from https://***"
     assert SECRET not in "".join(team.inventory.problems)
 
 

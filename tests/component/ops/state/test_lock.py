@@ -178,13 +178,17 @@ def test_returns_the_last_entries_and_skips_a_truncated_line(cluster: Cluster) -
         (["--password", "open-sesame", "up"], "--password *** up"),
         (
             ["--from", "sentinel://:open@sesame@a;sentinel://:sesame@b?sentinel_password=sesame&sep=:"],
-            "--from sentinel://***@a;sentinel://***@b?sentinel_password=***&sep=:",
+            "--from sentinel://:***@a;sentinel://:***@b?sentinel_password=***&sep=:",
         ),
+        (["curl", "-H", "Authorization: Bearer open-sesame"], "curl -H 'Authorization: ***'"),
+        (["python", "-c", "login(password='open-sesame')"], "python -c login(password=***)"),
+        (["sh", "-c", "psql --password open-sesame db"], "sh -c 'psql --password *** db'"),
+        (["env", "SECRETKEY=open sesame"], "env SECRETKEY=***"),
         (["--vault-token=open-sesame"], "--vault-token=***"),
         (["sh", "-c", "ls; exit 7", "--token", "open sesame"], "sh -c 'ls; exit 7' --token ***"),
         (
             ["--app-source", "git+https://me:open-sesame@example.org/app"],
-            "--app-source git+https://***@example.org/app",
+            "--app-source git+https://me:***@example.org/app",
         ),
     ],
 )

@@ -37,10 +37,10 @@ from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.ops.state.records import deployed, logins, releases
 from clusterkit.ops.state.sharing import old_cluster, snapshot
+from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.release.checks import review
-from clusterkit.runtime.release.redaction import redacted
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
@@ -679,7 +679,7 @@ class Rollout:
         """Undo a release that ``watch`` refused on ``hosts`` after the batches ``done``. Return its error."""
         self.record.judge(watch.verdict, watch.regression, watch.blamed, as_sender=watch.as_sender)
         where = ", ".join(hosts) if done else f"the canary {hosts[0]}"
-        example = redacted(watch.example, playbook.app_secrets(self.cluster, self.ready.variables))
+        example = masked(watch.example, playbook.app_secrets(self.cluster, self.ready.variables))
         staying = sorted(node for node in watch.unpaired if node.partition("@")[2] in hosts)
         state, repair = self._return([host for batch in done for host in batch], known, staying)
         fate = "stopped" if watch.regression else "withdrawn"
@@ -892,9 +892,7 @@ def node_status(cluster: Cluster, app: AppEnvironment) -> tuple[tuple[NodeStatus
 
     secrets = playbook.app_secrets(cluster, {"cluster_app_environments": app.to_ansible()})
     nodes = tuple(
-        replace(
-            node, start_errors={name: redacted(text, secrets) for name, text in node.start_errors.items()}
-        )
+        replace(node, start_errors={name: masked(text, secrets) for name, text in node.start_errors.items()})
         for node in status.nodes(cluster, session.operator_app(cluster))
     )
     return nodes, tuple(map(str, problems.of_start_errors(cluster, nodes)))

@@ -68,7 +68,9 @@ def _report(app: Any, request: Context, error: BaseException | None, state: str)
     """Tell the task history of a step that no worker will receive."""
     if getattr(app.tasks.get(request.task), "send_events", True):
         kind = "task-revoked" if state == states.REVOKED else "task-failed"
-        text = masking.masked(without_arguments(safe_repr(error)), masking.running.get())[:_LONGEST_ERROR]
+        text = masking.masked(
+            without_arguments(safe_repr(error)), masking.running.get(), first=_LONGEST_ERROR
+        )
         attempt = Attempt(EVENTS[kind], error=text, links=links_of(vars(request), vars(request)))
         fields = {"name": request.task, "exception": text, "unsent": True, **attempt.to_event()}
         announcer.send(app.pool.connection, kind, request.id, fields)

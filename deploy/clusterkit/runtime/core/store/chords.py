@@ -252,7 +252,7 @@ class ChordBackend(ReplicatedBackend):
         ignoring = max(int((self.app.conf.result_chord_join_timeout or 0) * (2 if has_failed else 4)), 300)
         whole.run(chord_state.CLOSE, int(has_failed), *self.chord_lifetimes, ignoring)
 
-    def _secrets_in(self, error: ChordError) -> tuple[str, ...]:
+    def _secrets_in(self, error: ChordError) -> masking.Secrets:
         """Return the message of the header task's exception that ``error`` quotes, if that has a secret."""
         culprit = re.search(r"Dependency (\S+) raised", str(error))
         stored = culprit and self.get(self.get_key_for_task(culprit[1]))
@@ -260,7 +260,7 @@ class ChordBackend(ReplicatedBackend):
             meta = stored_results.decode(stored or "")
             if masking.MASK in meta[stored_results.MASKED]["result"]:
                 return masking.secrets({}, ((), {"secret": meta["result"]["exc_message"]}))
-        return ()
+        return masking.NO_SECRETS
 
     def _raise_for_failure(self, outcomes: list[bytes], recorded: bytes | None) -> None:
         if recorded:

@@ -106,7 +106,7 @@ class DeadLetter:
     """The record of the worker that rejected the message, if the result store still has it."""
     failure: Failure | None = None
     """The worker's record of a failed task; None for a dead letter."""
-    secrets: tuple[str, ...] = field(default=(), repr=False)
+    secrets: masking.Secrets = field(default=masking.NO_SECRETS, repr=False)
     """The values that `error` and `traceback` mask."""
 
     @classmethod
@@ -277,8 +277,8 @@ def _payload(body: Any) -> Any:
 def _shown_arguments(headers: dict[str, Any], payload: Any, body: bytes | str) -> str:
     shown = [headers.get(name) for name in _ARGUMENT_HEADERS]
     if shown == [None, None]:
-        text = _arguments(payload, body)[: 2 * _LONGEST_ARGUMENTS]
-        return masking.masked(text, masking.secrets(headers, payload))[:_LONGEST_ARGUMENTS]
+        text = _arguments(payload, body)
+        return masking.masked(text, masking.secrets(headers, payload), first=_LONGEST_ARGUMENTS)
     return _joined(text for text in masking.arguments(headers, payload) if text not in {"()", "[]", "{}"})
 
 

@@ -34,8 +34,8 @@ from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.worker.request import send_reject
-from clusterkit.runtime.contract import size_limits
-from clusterkit.runtime.contract.failure_record import FAILED, Failure, without_arguments
+from clusterkit.runtime.contract import masking
+from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE, PRIORITY
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.backoff import Backoff
@@ -100,8 +100,8 @@ def describe(request: Any, error: BaseException, traceback: str) -> Failure:
     return Failure(
         # Celery wraps an exception that cannot be pickled.
         kind=str(getattr(error, "exc_cls_name", type(error).__name__)),
-        error=without_arguments(safe_repr(error))[:_LONGEST_ERROR],
-        traceback=size_limits.shortened(traceback),
+        error=request.masked(safe_repr(error))[:_LONGEST_ERROR],
+        traceback=request.masked(traceback),
         node=request.hostname,
         queue=named(request.delivery_info) or "",
         time=datetime.now(UTC).isoformat(),
@@ -131,7 +131,7 @@ class _Entry:
 
 def copy_of(message: Message, failure: Failure) -> republish.Copy:
     """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
-    headers = {**message.headers, FAILURE: failure.to_header()}
+    headers = {**message.headers, FAILURE: failure.to_header() | masking.for_failure_record(message.headers)}
     if (priority := message.properties.get("priority")) is not None:
         headers[PRIORITY] = priority
     return republish.copy_of(message, headers, (FAILED, FAILED), priority=None)

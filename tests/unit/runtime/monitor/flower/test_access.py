@@ -78,6 +78,7 @@ def flower_app() -> Any:
     application.options = SimpleNamespace(basic_auth=["a:b"], auth="")
     tasks = [{"kwargs": {"token": "s3cret"}}]
     application.workers = {"io@h1": {"stats": {}, "active": tasks, "reserved": tasks, "scheduled": tasks}}
+    application.workers["io@h1"]["conf"] = {"beat_schedule": {"nightly": {"args": ["s3cret"]}}}
     application.events = SimpleNamespace(
         state=SimpleNamespace(workers={"io@h1": SimpleNamespace(alive=True)})
     )
@@ -87,7 +88,7 @@ def flower_app() -> Any:
 @pytest.mark.parametrize("query", ["", "?workername=io@h1"])
 def test_only_an_administrator_gets_the_tasks_of_a_node_from_the_api(flower_app: Any, query: str) -> None:
     assert answer(flower_app, f"GET /api/workers{query}", VIC).json() == {"io@h1": {"stats": {}}}
-    assert answer(flower_app, f"GET /api/workers{query}", ANN).text.count("s3cret") == 3
+    assert answer(flower_app, f"GET /api/workers{query}", ANN).text.count("s3cret") == 4
     assert answer(flower_app, "GET /api/workers?status=1", VIC).json() == {"io@h1": True}
 
 
