@@ -41,7 +41,8 @@ target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
 | `AMQP._create_task_sender` | Describe the task's parameters in a header, and apply `priority_order`. |
 | `base.calculate_routing_key` | Round a delay up to 1 s, and refuse one over 8.5 years. From Celery 5.5 on. |
 | `Control.broadcast` | Send revokes and inspections without access to the control exchange. |
-| `Channel.prepare_message` | Carry a call's custom options in a header. |
+| `AMQP.Producer`, `ProducerPool.Producer` | Give each publish to the cluster the library's deadline. |
+| `Channel.prepare_message` | Carry a call's custom options in a header, and refuse an oversized message. |
 | `Channel.queue_declare` | Declare the cluster's queues passively, as the producer's permissions require. |
 | `channel.error_for_code` | Name the inventory key that grants a refused queue. |
 

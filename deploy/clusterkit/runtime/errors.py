@@ -25,8 +25,9 @@ __all__ = [
     "WaitTimeoutError",
 ]
 
-#: False where only the library is installed, such as on a web server or a worker host.
-IN_CHECKOUT = find_spec("clusterkit.ops") is not None
+#: False where only the library is installed, such as on a web server or a worker host, and in the copy
+#: of this module in an export for stock Celery.
+IN_CHECKOUT = __package__ == "clusterkit.runtime" and find_spec("clusterkit.ops") is not None
 
 
 class ClusterkitError(Exception):
@@ -45,7 +46,7 @@ class ClusterkitError(Exception):
             next_step += " (an operator runs clusterkit on the control machine)"
         self.next_step = next_step
         if next_step:
-            self.add_note(f"next: {self.next_step}")
+            self.__notes__ = [f"next: {self.next_step}"]  # an export's Python may lack `add_note`
 
 
 class BadInputError(ClusterkitError):

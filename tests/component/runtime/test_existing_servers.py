@@ -17,8 +17,7 @@ from celery import Celery, states
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime.configuration import configure, join
-from clusterkit.runtime.core.publish import pipeline
-from clusterkit.runtime.core.publish import producer as publish
+from clusterkit.runtime.core.publish import deadline, pipeline
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.connection import NotConfirmedError
 from clusterkit.runtime.errors import MessageTooLargeError
@@ -162,7 +161,7 @@ def test_a_publish_without_retries_succeeds_after_an_idle_timeout(live: LiveClus
 def test_publishers_leave_a_silent_node_behind_one_address(
     live: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publish, "MAX_NODE_TIMEOUT", 2)
+    monkeypatch.setattr(deadline, "MAX_NODE_TIMEOUT", 2)
     monkeypatch.setattr(pipeline, "NODE_TIMEOUT", 2)
     with Relay(live.model.ports.amqp) as relay:
         app = through(live, relay.server_address[1])

@@ -30,7 +30,7 @@ from clusterkit.runtime.contract.headers import DEFERRED, FAILURE, REDELIVERED, 
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
 from clusterkit.runtime.core import backoff
-from clusterkit.runtime.core.publish import producer
+from clusterkit.runtime.core.publish import deadline
 from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
 from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
@@ -56,7 +56,7 @@ MOVED = ["confirm", "ack"]
 TIMEOUTS = (
     (failed_tasks, "TIMEOUT"),
     (republish, "_TIMEOUT"),
-    (producer, "_LONGEST_WAIT"),
+    (deadline, "_LONGEST_WAIT"),
     (messages, "_CONFIRM_TIMEOUT"),
 )
 
@@ -74,7 +74,7 @@ def faults(servers: Faults, monkeypatch: pytest.MonkeyPatch) -> Faults:
     """The faults. A publisher makes one attempt, which does not time out on a busy machine."""
     for module, name in TIMEOUTS:
         monkeypatch.setattr(module, name, WAIT_TIMEOUT)
-    monkeypatch.setattr(producer, "RETRY_INTERVAL", math.inf)
+    monkeypatch.setattr(deadline, "RETRY_INTERVAL", math.inf)
     monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", math.inf)
     monkeypatch.setattr(backoff, "_FIRST", 0)
     # A reader waits for its first message, but not for a second of silence after its last.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files
+from clusterkit.runtime.configuration import PUBLISH_DEADLINE
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
@@ -34,10 +35,11 @@ _COPIED: Final = (
     *("contract/masking", "contract/hidden_arguments", "contract/secret_patterns", "contract/secret_values"),
     "contract/previews",
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
+    *("core/publish/deadline", "core/publish/connecting", "core/causes", "contract/message_size", "errors"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),
 )
 #: How those files import each other. Their copies share one package.
-_IMPORT: Final = re.compile(r"^from clusterkit\.runtime\.[\w.]+ ", re.MULTILINE)
+_IMPORT: Final = re.compile(r"^from clusterkit\.runtime[\w.]* ", re.MULTILINE)
 #: What Celery's Redis backend imports, but Celery does not require. Both are pure Python.
 _LIBRARIES: Final = ("redis", "packaging")
 _INIT: Final = """\
@@ -68,6 +70,9 @@ def _queue(name):
 
 $settings
 priority_order = "$priority_order"
+publish_deadline = $publish_deadline
+max_message_size = $max_message_size
+is_balanced = $is_balanced
 
 if priority_order == "redis" and f"{__package__}.loader" not in sys.modules:
     warnings.warn(
@@ -120,6 +125,9 @@ def texts(
             cluster=file.cluster,
             exchange=EXCHANGE,
             priority_order=file.priority_order,
+            publish_deadline=PUBLISH_DEADLINE,
+            max_message_size=file.max_message_size,
+            is_balanced=bool(file.existing_broker),
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
         ),
         **{

@@ -15,7 +15,8 @@ from celery.utils.saferepr import saferepr
 from celery.worker.strategy import hybrid_to_proto2
 from kombu.transport import memory, virtual
 
-from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract import message_size, size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -98,7 +99,7 @@ class _Channel(memory.Channel):
         properties = message["properties"]
         if "correlation_id" not in properties:  # an event or a control command
             return
-        size_limits.check(message["body"], message["headers"].get("task"))
+        message_size.check(message["body"], message["headers"].get("task"), MAX_MESSAGE_SIZE)
         # AMQP allows fewer types in a header than JSON does in the body.
         (headers,), _end = serialization.loads("F", serialization.dumps("F", [message["headers"]]), 0)
         route = {"exchange": exchange, "routing_key": routing_key, "priority": properties.get("priority")}

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import celery.app.amqp
 import kombu
 import kombu.pools
-from amqp.exceptions import RecoverableChannelError, RecoverableConnectionError
 from kombu.utils.functional import ChannelPromise
 
 from clusterkit.runtime.compat.amqp import confirms
@@ -62,13 +61,8 @@ class BaseProducer(kombu.Producer):
 
     def send(self, *args: Any) -> Any:
         """Send a serialized message. Takes the positional arguments of kombu's ``Producer._publish``."""
-        try:
-            confirms.speed_up(self.channel)
-            return super()._publish(*args)
-        except RecoverableChannelError as error:
-            if isinstance(error.__context__, TimeoutError):  # a blocked write, before py-amqp 5.4
-                raise RecoverableConnectionError(str(error)) from error
-            raise
+        confirms.speed_up(self.channel)
+        return super()._publish(*args)
 
 
 class BaseAMQP(celery.app.amqp.AMQP):

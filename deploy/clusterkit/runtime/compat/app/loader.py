@@ -22,7 +22,7 @@ from celery.app.utils import Settings
 from celery.loaders.app import AppLoader
 from celery.utils.collections import lpmerge
 from celery.utils.serialization import get_pickled_exception
-from kombu import pools, serialization
+from kombu import Producer, pools, serialization
 from kombu.transport import pyamqp
 from kombu.utils import json
 from kombu.utils.url import parse_url
@@ -31,6 +31,8 @@ from clusterkit.runtime.compat.monitoring import announcer, inspector
 from clusterkit.runtime.contract import (
     custom_properties,
     inspection,
+    message_size,
+    notices,
     parameters,
     priority_order,
     stored_results,
@@ -44,10 +46,12 @@ from .targets import is_met
 TARGETS = [
     "amqp:Channel.queue_declare(self, queue, passive)",
     "amqp.channel:error_for_code(code, text)",
+    "celery.app.amqp:AMQP.Producer",
     "celery.app.amqp:AMQP.Queues(self, queues)",
     "celery.app.amqp:AMQP._create_task_sender(self)",
     "celery.app.control:Control.broadcast(self, command, arguments, destination, connection)",
     "celery.app.routes:Router.route(self, options, name, args, kwargs, task_type)",
+    "kombu.pools:ProducerPool.Producer",
     "kombu.transport.pyamqp:Channel.prepare_message(self, body, priority, content_type, content_encoding)",
 ]
 if VERSION >= (5, 5):
@@ -100,7 +104,12 @@ class Loader(AppLoader):
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
         base.calculate_routing_key = _delayed_key  # unused before Celery 5.5, where workers do the waiting
         control.Control.broadcast = _broadcast
-        pyamqp.Channel.prepare_message = _prepare
+        pyamqp.Channel.prepare_message = functools.partialmethod(_prepare, module.max_message_size)
+        # Only in the export is that module beside this one.
+        timed = importlib.import_module(f"{__package__}.deadline").TimedProducer
+        timed = functools.partial(timed, deadline=module.publish_deadline, is_balanced=module.is_balanced)
+        create = staticmethod(functools.partial(_create_producer, timed))
+        pools.ProducerPool.Producer = amqp.AMQP.Producer = create
         amqp.AMQP._create_task_sender = _create_sender
         amqp.AMQP.Queues = _create_queues
         patch_access_refused()
@@ -175,6 +184,15 @@ def _create_queues(publisher: Any, queues: Any, *args: Any, **options: Any) -> A
     return _stock_queues(publisher, loader.queues if isinstance(loader, Loader) else queues, *args, **options)
 
 
+def _leads_to_cluster(connection: Any) -> bool:
+    return notices.OPTION in getattr(connection, "transport_options", ())
+
+
+def _create_producer(timed: Any, channel: Any, *args: Any, **options: Any) -> Any:
+    """Return a ``timed`` producer if ``channel`` is a connection to the cluster, and otherwise kombu's."""
+    return (timed if _leads_to_cluster(channel) else Producer)(channel, *args, **options)
+
+
 def _create_sender(publisher: Any) -> Any:
     """Return the function that publishes a task message, with the tasks' parameters and `priority_order`."""
     send, loader = _stock_sender(publisher), publisher.app.loader
@@ -230,6 +248,7 @@ def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args:
 
 def _prepare(  # noqa: PLR0913, PLR0917 - kombu's signature
     channel: Any,
+    largest: int,
     body: Any,
     priority: Any = None,
     content_type: Any = None,
@@ -237,7 +256,12 @@ def _prepare(  # noqa: PLR0913, PLR0917 - kombu's signature
     headers: Any = None,
     properties: Any = None,
 ) -> Any:
-    """Replace ``prepare_message``, which runs after the app's receivers of ``before_task_publish``."""
+    """Replace ``prepare_message``, which runs after the app's receivers of ``before_task_publish``.
+
+    Raise `MessageTooLargeError` if a message to the cluster has more than ``largest`` bytes.
+    """
+    if _leads_to_cluster(getattr(getattr(channel, "connection", None), "client", None)):
+        message_size.check(body, (headers or {}).get("task"), largest)
     if headers and properties:
         headers, properties = custom_properties.pack(headers, properties)
     return _stock_prepare(channel, body, priority, content_type, content_encoding, headers, properties)

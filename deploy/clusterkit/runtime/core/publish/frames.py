@@ -28,7 +28,7 @@ from kombu.utils.functional import maybe_evaluate
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.amqp.publishing import BaseProducer
-from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract import message_size, size_limits
 from clusterkit.runtime.core.publish import argsrepr
 from clusterkit.runtime.core.publish.pipeline import Message, target
 from clusterkit.runtime.core.publish.producer import CapturableAMQP, other_pool
@@ -196,7 +196,7 @@ class Maker:
         if group_index is not None:
             self._options["group_index"] = group_index
         message = self._message(number, task_id, args, kwargs)
-        size_limits.check(message.body, getattr(self._task, "name", self._task), self._largest)
+        message_size.check(message.body, getattr(self._task, "name", self._task), self._largest)
         return message
 
     def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:

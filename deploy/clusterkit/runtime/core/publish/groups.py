@@ -19,12 +19,13 @@ from amqp.exceptions import ChannelError
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime.compat import internals, versions
-from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract import message_size, size_limits
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import tracing
+from clusterkit.runtime.core.publish.deadline import MAX_NODE_TIMEOUT
 from clusterkit.runtime.core.publish.frames import CapturingProducer, Maker, can_use_template, has_custom_call
 from clusterkit.runtime.core.publish.pipeline import FULL, WINDOW, Message, Pipeline
-from clusterkit.runtime.core.publish.producer import AMQP, MAX_NODE_TIMEOUT, Producer, in_group
+from clusterkit.runtime.core.publish.producer import AMQP, Producer, in_group
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -242,7 +243,7 @@ class _Group(CapturingProducer):
         """Write a serialized message to the broker, without waiting for its confirm."""
         super().send(body, *args)
         captured = self.captured.pop()
-        size_limits.check(body, args[3].get("task"), size_limits.largest(self.app))
+        message_size.check(body, args[3].get("task"), size_limits.largest(self.app))
         self._write(captured.to_message(len(self.results)), captured.declare)
 
     def _write(self, message: Message, declare: list[Any]) -> None:

@@ -27,7 +27,7 @@ from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.publish import connecting, priorities, refusals
-from clusterkit.runtime.core.publish.producer import (
+from clusterkit.runtime.core.publish.deadline import (
     MAX_NODE_TIMEOUT,
     NODE_TIMEOUT,
     NODE_TIMEOUT_FACTOR,

@@ -15,7 +15,7 @@ from celery.app.trace import build_tracer
 from kombu.transport import memory
 
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.core.publish import connecting, deadline
 from clusterkit.runtime.core.publish import producer as publish
 from clusterkit.runtime.errors import PublishTimeoutError
 
@@ -28,7 +28,7 @@ class Publishes:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *outcomes: tuple[float, Exception | None]) -> None:
         self.now, self.outcomes, self.given = 0.0, list(outcomes), list[float]()
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now, sleep=self._wait)
-        monkeypatch.setattr(publish, "time", clock)
+        monkeypatch.setattr(deadline, "time", clock)
         monkeypatch.setattr(connecting, "connect", lambda *_: None)
         monkeypatch.setattr(connecting, "until", self._until)
         monkeypatch.setattr(kombu.Producer, "publish", self._try)
@@ -51,9 +51,9 @@ class Publishes:
         return "confirmed"
 
 
-def producer(nodes: int, deadline: float | None = 15) -> publish.Producer:
+def producer(nodes: int, seconds: float | None = 15) -> publish.Producer:
     urls = ";".join(["memory://"] * nodes)
-    return publish.Producer(kombu.Connection(urls), deadline=deadline)
+    return publish.Producer(kombu.Connection(urls), deadline=seconds)
 
 
 def test_first_attempt_gets_the_whole_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,7 +129,7 @@ def test_publish_without_deadline_outlasts_the_connect_timeout(
     monkeypatch: pytest.MonkeyPatch, nodes: int, waits: int
 ) -> None:
     tries = Publishes(monkeypatch, (5, LOST), (50, None))
-    assert producer(nodes, deadline=None).publish("", retry=True) == "confirmed"
+    assert producer(nodes, None).publish("", retry=True) == "confirmed"
     assert tries.given == [waits, waits]
 
 
