@@ -219,6 +219,8 @@ def _choices(
             isinstance(value, ast.Constant) and is_followed(key, _name(value)) for value in values
         ):
             choices[key] = "app"
+    if declared.runs_redbeat and "django_celery_beat" in _strings(nodes):  # whose scheduler would run instead
+        choices["beat_scheduler"] = "redbeat:RedBeatScheduler"
     if declared.scheduler:  # beat's --scheduler has precedence over the setting
         choices.pop("beat_scheduler", None)
     urls = [url for name, value in settings if _BROKER.fullmatch(name) for url in _strings(ast.walk(value))]

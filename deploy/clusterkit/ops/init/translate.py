@@ -63,6 +63,7 @@ class Translation:
     worker: Service | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
     scheduler: str = ""
+    runs_redbeat: bool = False
     stop_timeout: int = 0
     networks: list[str] = field(default_factory=list)
     env_files: list[str] = field(default_factory=list)
@@ -204,6 +205,7 @@ def _add_command(result: Translation, service: Service, command: Command) -> Non
     if scheduler := options.get("scheduler"):
         if _BUILT_IN.fullmatch(scheduler):
             result.taken.append(f"{command.place}: the scheduler {scheduler}, which needs no key")
+            result.runs_redbeat |= scheduler.startswith("redbeat")
         elif _is_valid(Scheduler, scheduler):
             result.scheduler = scheduler
             result.taken.append(f"{command.place}: the scheduler {scheduler}")

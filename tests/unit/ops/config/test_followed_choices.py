@@ -183,3 +183,19 @@ def test_init_writes_the_key(tmp_path: Path, options: str, code: str, keys: dict
     scaffold.init(tmp_path)
     written = yaml.safe_load((tmp_path / "deploy/clusters/shared.yml").read_text())
     assert {key: written[key] for key in DEFAULTS if key in written} == keys
+
+
+@pytest.mark.parametrize(
+    ("installed", "key"), [("django_celery_beat", "redbeat:RedBeatScheduler"), ("", None)]
+)
+def test_init_keeps_redbeat_beside_django_celery_beat(
+    tmp_path: Path, installed: str, key: str | None
+) -> None:
+    (tmp_path / "Procfile").write_text(
+        "worker: celery -A shop worker\nbeat: celery -A shop beat -S redbeat.RedBeatScheduler"
+    )
+    (tmp_path / "shop.py").write_text(
+        f"from celery import Celery\napp = Celery()\nINSTALLED_APPS = [{installed!r}]"
+    )
+    scaffold.init(tmp_path)
+    assert yaml.safe_load((tmp_path / "deploy/clusters/shared.yml").read_text()).get("beat_scheduler") == key
