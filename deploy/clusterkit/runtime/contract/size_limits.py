@@ -9,7 +9,7 @@ from kombu.utils import json
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.errors import MessageTooLargeError, ResultTooLargeError
+from clusterkit.runtime.errors import ResultTooLargeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -30,18 +30,6 @@ def largest(app: Any) -> int:
     """Return the bytes of the largest message that the broker of the Celery ``app`` accepts."""
     cluster = app.conf.get("clusterkit_cluster_file")
     return int(cluster.max_message_size) if cluster else MAX_MESSAGE_SIZE
-
-
-def check(body: str | bytes, task: Any, limit: int = MAX_MESSAGE_SIZE) -> None:
-    """Raise `MessageTooLargeError` if the message ``body`` of ``task`` exceeds ``limit`` bytes."""
-    if len(body) * 4 <= limit:  # a character has four bytes at most
-        return
-    size = len(body.encode()) if isinstance(body, str) else len(body)
-    if size > limit:
-        raise MessageTooLargeError(
-            f"the message for {task or 'workers'} has {size:,} bytes; the limit is {limit:,}",
-            next_step="put the data in shared storage, and pass its location to the task",
-        )
 
 
 def check_result(stored: str | bytes) -> None:
