@@ -31,7 +31,9 @@ def adopted(cluster: Cluster, manifest: Manifest) -> Cluster:
 def _choices(cluster: Cluster, manifest: Manifest) -> dict[str, str | None]:
     """Return the values of `CHOICES` that the cluster has taken from its app, or takes now if it is new."""
     last = cluster.app_settings[-1] if cluster.app_settings else AppSettings()
-    choices = {key: getattr(last, key) for key in CHOICES if key in cluster.omitted.get("", {})}
+    choices: dict[str, str | None] = {
+        key: getattr(last, key) for key in CHOICES if key in cluster.omitted.get("", {})
+    }
     record = Record.load(cluster)
     if app_report.is_deployed(cluster, record):
         return choices
