@@ -101,8 +101,6 @@ class Names:
 
     def spans(self, text: str) -> list[Span]:
         """Return where ``text`` has secrets, as in `'token': 1`, `token=1`, `Cookie: 1` and `://me:1@`."""
-        if "=" not in text and ":" not in text and "--" not in text:
-            return []
         # A search that ignores case is ten times as slow. `lower` can change the length of other characters.
         lower = (text if text.isascii() else text.encode("ascii", "replace").decode()).lower()
         spans = list(_logins(text)) if "://" in text else []

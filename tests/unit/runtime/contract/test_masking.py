@@ -254,9 +254,11 @@ def test_searches_only_the_parts_of_an_error_that_are_kept(monkeypatch: pytest.M
     lengths, spans = [], masking._names.spans
     monkeypatch.setattr(masking._names, "spans", lambda text: lengths.append(len(text)) or spans(text))
     tokens = [f"s3cret{number:020}" for number in range(20_000)]
-    text = size_limits.masked(repr(tokens), masking.secrets({}, ((), {"tokens": tokens})))
-    assert sum(lengths) < 2 * size_limits.LONGEST_TEXT
-    assert set(text.partition("\n")[0] + text.rpartition("\n")[2]) <= set("[]'*, ")
+    text = size_limits.masked(
+        ", ".join(f"{token}:" for token in tokens), masking.secrets({}, ((), {"tokens": tokens}))
+    )
+    assert 0 < sum(lengths) < 2 * size_limits.LONGEST_TEXT
+    assert set(text.partition("\n")[0] + text.rpartition("\n")[2]) <= set("*:, ")
 
 
 def test_a_process_without_the_tasks_code_reports_no_positional_arguments() -> None:
