@@ -259,6 +259,20 @@ PATCHES: Final = (
         evidence=("celery/celery#2482",),
     ),
     Patch(
+        "results.absent_tasks:patch_failure_marks",
+        fixes="After a hard time limit, a lost process or `Reject`, error callbacks run in the main process,"
+        " without the context that the app restores from the task's headers.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=(
+            "celery.backends.base:Backend.mark_as_failure(self, task_id, exc, traceback, request)",
+            "celery.backends.base:Backend.mark_as_revoked(self, task_id, reason, request)",
+            "celery.backends.base:Backend._call_task_errbacks(self, request, exc, traceback)",
+        ),
+        test="test_the_apps_own_backend_leaves_error_callbacks_to_a_task_with_the_headers",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "results.added_members:patch_add_to_chord",
         fixes="A redelivered task adds its members to its chord again, so the body gets their results twice,"
         " or never runs.",

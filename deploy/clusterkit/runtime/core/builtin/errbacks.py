@@ -38,6 +38,7 @@ SIGNAL: Final = "clusterkit_signal"
 
 def register(app: Celery, guard: Callable[[Any, Any, Any], Any] | None = None) -> None:
     """Register the task `clusterkit.errbacks` with `app`. `guard` wraps the body of a chord."""
+    app.clusterkit_task_context = task_context  # type: ignore[attr-defined, unused-ignore]
 
     @app.task(name=ERRBACKS, ignore_result=True, **BUILT_IN)  # type: ignore[untyped-decorator]
     def errbacks(
@@ -117,9 +118,7 @@ def _passing_on(stand_in: Any, context: TaskContext, failed: Context) -> Iterato
 
     That is so if one has failed, or if the task has hooks that the stand-in lacks.
     """
-    task, shared = stand_in.app.tasks.get(context.task), prerun.hooks(stand_in)
-    is_alike = task is not None and all(hook in shared for hook in prerun.hooks(task))
-    if not context.headers or context.is_empty or (is_alike and not stand_in.request.get(prerun.ERRORS)):
+    if not context.headers or context.is_empty or _restores_all(stand_in, context.task):
         yield
         return
     steps = workflow.steps(context.task, ((), {}, vars(failed)))
@@ -135,6 +134,13 @@ def _passing_on(stand_in: Any, context: TaskContext, failed: Context) -> Iterato
         yield
     finally:
         signals.before_task_publish.disconnect(copy)
+
+
+def _restores_all(stand_in: Any, name: str) -> bool:
+    """Return whether every hook of the task ``name`` has run for ``stand_in``, without an error."""
+    task, shared = stand_in.app.tasks.get(name), prerun.hooks(stand_in)
+    is_alike = task is not None and all(hook in shared for hook in prerun.hooks(task))
+    return is_alike and not stand_in.request.get(prerun.ERRORS)
 
 
 def _fail_workflow(stand_in: Any, failed: Context, failure: BaseException, state: str) -> bool:

@@ -125,14 +125,6 @@ class ChordBackend(ReplicatedBackend):
         with task_context.acting_for(self.app, request):
             super().mark_as_failure(task_id, exc, traceback, request, *args, **options)
 
-    def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
-        """Call the error callbacks of ``request``, or leave them to a stand-in that has their context."""
-        scope = task_context.scope.get()
-        if not scope or scope.is_restored:
-            super().call_errbacks(request, exc, traceback)
-        elif request.errbacks:
-            task_context.send_errbacks(self, request, exc, **task_context.route_from_worker(scope.request))
-
     def store_success(self, key: bytes, value: Any) -> None:
         """Store and publish a successful task's encoded result."""
         if (unstored := _unstored.get()) == []:

@@ -166,18 +166,28 @@ def send_stand_in(app: Any, context: TaskContext, arguments: tuple[Any, ...], **
     )
 
 
-def send_errbacks(store: Any, request: Any, error: BaseException, **options: Any) -> None:
-    """Ask a worker to call the errbacks of ``request``. ``store`` is the cluster's result backend."""
+def send_errbacks(backend: Any, request: Any, error: BaseException, **options: Any) -> None:
+    """Ask a worker to call the errbacks of ``request``. ``backend`` is any result backend."""
     fields = {name: getattr(request, name, None) for name in FIELDS}
     send_stand_in(
-        store.app,
-        current(store.app),
-        ({**fields, "delivery_info": {}}, store.prepare_exception(error, "json")),
+        backend.app,
+        current(backend.app),
+        ({**fields, "delivery_info": {}}, backend.prepare_exception(error, "json")),
         headers={parameters.HEADER: getattr(request, parameters.HEADER, None)},
         parent_id=request.id,
         root_id=request.root_id or request.id,
         **options,
     )
+
+
+def delegate_errbacks(backend: Any, request: Any, error: BaseException) -> bool:
+    """Leave the errbacks of ``request`` to a stand-in and return True, if this code lacks their context."""
+    active = scope.get()
+    if not active or active.is_restored:
+        return False
+    if request.errbacks:
+        send_errbacks(backend, request, error, **route_from_worker(active.request))
+    return True
 
 
 def route_from_worker(delivered: Any) -> dict[str, Any]:
