@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from clusterkit.runtime.core import backoff
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import UnknownTaskError
+from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, Selection, Source
 from clusterkit.runtime.worker.settle import failed_tasks
 from tests.support.checks.message_moves import DEATH, QUEUE, Commands, Worker
@@ -43,7 +43,6 @@ def commands(servers: Faults) -> Commands:
             what="the last reader has left",
         )
         servers.channel.queue_purge(queue)
-    servers.cluster.write_files({"succeed": None})
     return Commands(servers)
 
 
@@ -86,8 +85,10 @@ def test_a_failure_that_does_not_fit_becomes_a_dead_letter_also_on_an_upgraded_b
 
 @pytest.mark.parametrize("number", [1_100, pytest.param(70_000, marks=pytest.mark.long)])
 def test_commands_and_pages_reach_the_end_of_a_long_queue_and_keep_its_order(
-    live: LiveCluster, commands: Commands, tmp_path: Path, number: int
+    live: LiveCluster, commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
+    if number < 65_535:  # read it like a queue of large messages, with several consumers
+        monkeypatch.setattr(messages, "_SMALL_QUEUE", -1)
     ids = [f"task-{index:06}" for index in range(number)]
     for task_id in ids:
         headers = {"task": "succeed", "id": task_id, **DEATH}
@@ -132,8 +133,8 @@ def test_a_retry_keeps_a_revoked_task_and_says_why(live: LiveCluster, commands: 
 def test_a_retry_on_the_page_keeps_a_task_that_the_release_lacks(
     live: LiveCluster, commands: Commands
 ) -> None:
-    with session.store(commands.model) as store:
-        store.set("clusterkit:tasks", json.dumps(["succeed"]))
+    live.write_files({"succeed": None})
+    session.note_tasks(commands.model)
     ids = [commands.put(DEAD_LETTERS, task, **DEATH) for task in ("removed", "succeed")]
     text = commands.job(*ids, is_retry=True).progress()["text"]
     assert "Retried 1 of 2. 1 kept and not retried: the deployed release has no task 'removed'" in text

@@ -126,10 +126,8 @@ def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
 def _accept_larger_defaults(cluster: Cluster, wanted: Declared, declared: Declared) -> None:
     """Raise the default limits of the failed tasks to the broker's. Only a deployment knows the disks."""
     chosen = {"max-length": cluster.failed_max_length, "max-length-bytes": cluster.failed_max_mib}
-    least, actual = (
-        next((policy["definition"] for policy in side["policies"] if policy["name"] == FAILED), {})
-        for side in (wanted, declared)
-    )
+    least = {policy["name"]: policy["definition"] for policy in wanted["policies"]}[FAILED]
+    actual = {policy["name"]: policy["definition"] for policy in declared["policies"]}.get(FAILED, {})
     least.update({key: max(least[key], actual.get(key, 0)) for key in chosen if not chosen[key]})
 
 

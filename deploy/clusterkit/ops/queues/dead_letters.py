@@ -157,18 +157,18 @@ def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleRea
     Raises:
         ClusterkitError: the queue has a delivery limit, so reading would use up its messages.
     """
-    _check_delivery_limit(cluster, connection, queue)
-    return SoleReader(connection, queue)
+    return SoleReader(connection, queue, _check_delivery_limit(cluster, connection, queue))
 
 
-def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) -> None:
+def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) -> int | None:
     file = _file(cluster)  # unlike `session.monitor`, this needs no vault password
     login = str(connection.userid), str(connection.password)
     broker = Broker(urls.brokers(cluster), *login, file.ca_file, file.vhost)
     if not cluster.own_broker:  # its API may have a CA although AMQP has none
         broker = session.monitor(cluster)
     with contextlib.suppress(ClusterUnreachableError):  # the reader reports a missing queue
-        check_delivery_limit(broker.get, file.vhost, queue)
+        return check_delivery_limit(broker.get, file.vhost, queue)
+    return None
 
 
 def _parsed(
@@ -349,7 +349,7 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
             letters = itertools.takewhile(lambda _: not interrupted(), _parsed(cluster, reader, selection))
             selected = (dead.message for dead in letters if _is_selected(dead, selection, found))
             # The operator did not confirm dropping messages that arrived after the survey.
-            confirmed = itertools.islice(selected, found.matched)
+            confirmed = (message for number, message in enumerate(selected) if number < found.matched)
             for number, _ in enumerate(dump_file.drop(confirmed, reader, file), 1):
                 report(f"{number} of {found.matched} dropped")
     except (BadInputError, ClusterUnreachableError) as error:

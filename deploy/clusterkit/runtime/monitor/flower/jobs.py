@@ -75,8 +75,8 @@ class Job:
         try:
             with _acting, Results(file, self.warnings.append) as results:
                 for source in sources:
-                    check_delivery_limit(query, file.vhost, source.queue)
-                    self._read(source, app, file, results)
+                    size = check_delivery_limit(query, file.vhost, source.queue)
+                    self._read(source, size, app, file, results)
         except ClusterkitError as error:
             self.error = copy.copy(error)  # without the traceback, which would keep the messages in memory
         except Exception as error:
@@ -84,11 +84,13 @@ class Job:
             self.error = ClusterkitError(f"unexpected {type(error).__name__}", next_step="see Flower's log")
         self.ended = time.time()
 
-    def _read(self, source: Source, app: Celery, file: ClusterFile, results: Results) -> None:
+    def _read(
+        self, source: Source, size: int | None, app: Celery, file: ClusterFile, results: Results
+    ) -> None:
         with (
             _connected(app, file) as connection,
             _connected(app, file) as publishing,
-            SoleReader(connection, source.queue) as reader,
+            SoleReader(connection, source.queue, size) as reader,
         ):
             if not self.is_retry:
                 self._drop(reader, source, file)

@@ -39,10 +39,12 @@ if TYPE_CHECKING:
 
 #: AMQP's maximum prefetch count.
 _MAX_PREFETCH: Final = 65_535
-#: The smallest and the largest prefetch count of a `SoleReader`, and the bytes of bodies that it aims at.
+#: The smallest and the largest prefetch count for a large queue, and the bytes of bodies that it aims at.
 #: RabbitMQ loads all prefetched messages into its memory, and a message can have 16 MiB.
 _MIN_WINDOW, _MAX_WINDOW, _WINDOW_BYTES = 16, 500, 64 * 2**20
-#: Seconds to wait for the broker to requeue the messages of one consumer, and between two looks.
+#: Bytes of bodies up to which a queue is prefetched at once, so that even a killed reader keeps its order.
+_SMALL_QUEUE: Final = 256 * 2**20
+#: Seconds for each step that keeps the order of requeued messages, and between two looks at the queue.
 _REQUEUE_TIMEOUT, _REQUEUE_INTERVAL = 5.0, 0.005
 #: The delivery limit of a quorum queue without a policy, from RabbitMQ 4.0.
 _DEFAULT_DELIVERY_LIMIT: Final = 20
@@ -233,13 +235,15 @@ class SoleReader(Reader):
 
     It reads a queue of any length. A consumer holds no more than its prefetch count, so a new one takes over
     whenever that is reached. The messages of a cancelled consumer stay unacknowledged on its channel.
+    ``size`` is the bytes of the queue's bodies, if known.
     """
 
-    def __init__(self, connection: Connection, queue: str) -> None:
-        super().__init__(connection, queue, _MIN_WINDOW)
+    def __init__(self, connection: Connection, queue: str, size: int | None = None) -> None:
+        self._is_small = size is not None and size <= _SMALL_QUEUE
+        super().__init__(connection, queue, _MAX_PREFETCH if self._is_small else _MIN_WINDOW)
         #: The delivery tags that each cancelled consumer holds, oldest first.
         self._earlier: list[set[int]] = []
-        self._largest = 1
+        self._largest, self._delivered = 1, 0
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
@@ -266,16 +270,19 @@ class SoleReader(Reader):
             return True
         self._channel.close()
         self._received.clear()
+        self._delivered = 0
         self._open()
         return False
 
     def _keep(self, message: amqp.Message) -> None:
         self._largest = max(self._largest, len(message.body or b""))
+        self._delivered += 1
         super()._keep(message)
 
     def _make_room(self) -> bool:
         if not super()._make_room():
-            self._window = min(max(_WINDOW_BYTES // self._largest, _MIN_WINDOW), _MAX_WINDOW)
+            if not self._is_small:
+                self._window = min(max(_WINDOW_BYTES // self._largest, _MIN_WINDOW), _MAX_WINDOW)
             self._earlier.append(self._held)
             previous, self._held, self._largest = self._tag, set(), 1
             self._consume()  # first, so that no other reader finds the queue free
@@ -294,6 +301,10 @@ class SoleReader(Reader):
 
     def _stop(self) -> None:
         """Also requeue the messages of the earlier consumers, which closing would do in any order."""
+        # Requeued messages join those of the previous reader, so unread ones would end up in front.
+        deadline = time.monotonic() + _REQUEUE_TIMEOUT
+        while self._delivered < self.ready and time.monotonic() < deadline and self.next(_DELIVERY_TIMEOUT):
+            pass
         super()._stop()
         holding = deque(held for held in self._earlier if held)
         while self._wait_for_consumers(len(holding) + 1) and holding:
@@ -313,14 +324,16 @@ class SoleReader(Reader):
         return True
 
 
-def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> None:
+def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> int | None:
     """Raise `ClusterkitError` if reading ``queue`` would use up its messages: each read counts as a delivery.
 
     ``get`` requests a path of RabbitMQ's HTTP API. Nothing is raised if it has no statistics of the queue.
+    Return the bytes of the queue's bodies for a `SoleReader`, or None if they are unknown.
     """
-    details = get(f"queues/{quote(vhost, safe='')}/{queue}?columns=state,effective_policy_definition") or {}
+    columns = "state,effective_policy_definition,message_bytes"
+    details = get(f"queues/{quote(vhost, safe='')}/{queue}?columns={columns}") or {}
     if details.get("state") != "running" or "effective_policy_definition" not in details:
-        return
+        return None
     limit = dict(details["effective_policy_definition"]).get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
     if 0 <= limit < UNLIMITED_DELIVERIES:
         raise ClusterkitError(
@@ -328,6 +341,8 @@ def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> N
             f" message after {limit + 1} reads",
             next_step="remove any other policy that matches the queue, then run clusterkit cluster up",
         )
+    size: int | None = details.get("message_bytes")
+    return size
 
 
 def check_queue(connection: Connection, queue: str) -> int:
