@@ -425,6 +425,8 @@ def test_two_clusters_run_side_by_side_and_one_can_be_destroyed(
 def test_destroy_requires_confirmation(cluster: LocalCluster) -> None:
     unconfirmed = cluster.make("cluster-destroy", code=2)
     assert f"clusterkit cluster destroy --yes --cluster {cluster.directory}" in unconfirmed.stderr
+    for kind in ("tasks in queue default", "failed tasks", "results", "tasks in the history"):
+        assert re.search(rf"  {kind}: (at least )?\d", unconfirmed.stderr)
     cluster.healthy()
 
 

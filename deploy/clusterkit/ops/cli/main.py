@@ -497,24 +497,28 @@ def destroy(
 ) -> None:
     """Stop all services and delete the cluster's data.
 
-    Deletes messages, results and secrets. System packages stay installed. On existing servers, it deletes
-    only what the cluster has created.
+    First lists and counts what it deletes: messages, results, the schedule, the history, the tasks' files,
+    dropped tasks and secrets. System packages stay installed. On existing servers, it deletes only what the
+    cluster has created.
 
     \b
     Examples:
       clusterkit cluster destroy
       clusterkit cluster destroy --yes
     """
-    from clusterkit.ops.operations.deploy import down
+    from clusterkit.ops.operations.deploy import contents, down
     from clusterkit.ops.state.credentials import keystore
 
     loaded = load(cluster)
+    if lines := contents.describe(loaded, keep_servers=keep_servers):
+        listing = "\n  ".join([f"destroying cluster {loaded.name} deletes:", *lines])
+        stderr.print(listing, markup=False, emoji=False, highlight=False, soft_wrap=True)
     if not yes:
         refusal = BadInputError(
-            f"destroying cluster {loaded.name!r} removes its messages and results",
+            f"destroying cluster {loaded.name!r} removes all its data",
             next_step=f"to confirm: {loaded.command('cluster destroy', '--yes')}",
         )
-        question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
+        question = f"Remove cluster {loaded.name!r} with all its data?"
         confirm(question, refusal, "nothing was removed")
     had_vault = keystore.belongs_in_git(loaded) and keystore.path_of(loaded).exists()
     down.destroy(loaded, stderr, keep_servers=keep_servers)
