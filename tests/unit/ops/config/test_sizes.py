@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import pytest
@@ -53,3 +54,33 @@ def test_the_dead_letter_queue_can_take_the_longest_queue(inventory: Inventory) 
     policies = topology.declared(inventory.load())["policies"]
     (policy,) = (policy for policy in policies if policy["name"].endswith(DEAD_LETTERS))
     assert policy["definition"]["max-length"] == 5_000_000
+
+
+@pytest.mark.parametrize(
+    ("key", "disk", "length", "mib"),
+    [
+        ("", 10_000, 131_072, 1024),
+        ("", 40_000, 524_288, 4096),
+        ("", 2_000_000, 1_000_000, 131_072),
+        ("failed_max_length: 500", 40_000, 500, 4096),
+        ("failed_max_mib: 64", 40_000, 524_288, 64),
+    ],
+)
+def test_the_failed_tasks_follow_the_smallest_disk_or_the_keys(
+    inventory: Inventory, key: str, disk: int, length: int, mib: int
+) -> None:
+    inventory.hosts(HOSTS)
+    inventory.settings(failed=key)
+    cluster = inventory.load()
+    hosts = dict.fromkeys(cluster.hosts, HostFacts("3.13", "x86_64", "", {}, memory=16_000, disk=4 * disk))
+    hosts[cluster.group("brokers")[-1]] = HostFacts("3.13", "x86_64", "", {}, memory=16_000, disk=disk)
+    roles = extra_vars.for_servers(cluster, Credentials.load(cluster), hosts)["cluster_roles"]
+    for broker in roles["rabbitmq"].values():
+        (file,) = (
+            file for file in broker["service_set"]["files"] if file["path"].endswith("definitions.json")
+        )
+        policies = {
+            policy["name"]: policy["definition"] for policy in json.loads(file["content"])["policies"]
+        }
+        limits = [policies["celery.failed"][name] for name in ("max-length", "max-length-bytes", "overflow")]
+        assert limits == [length, mib * 2**20, "reject-publish"]

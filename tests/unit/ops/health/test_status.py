@@ -558,6 +558,27 @@ def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(
     assert not found.blockers
 
 
+@pytest.mark.parametrize(
+    ("change", "is_outdated"),
+    [
+        ({"max-length": 1_000_000, "max-length-bytes": 2**34}, False),
+        ({"max-length": 10_000}, True),
+        ({"overflow": "drop-head"}, True),
+    ],
+)
+def test_accepts_the_limits_of_a_larger_disk_for_failed_tasks(
+    change: dict[str, Any], is_outdated: bool
+) -> None:
+    policies = [
+        policy | {"definition": policy["definition"] | change}
+        if policy["name"] == "celery.failed"
+        else policy
+        for policy in DECLARED["policies"]
+    ]
+    problems = collect(declared={**DECLARED, "policies": policies}).problems
+    assert ["policy celery.failed is different" in problem for problem in problems] == [True] * is_outdated
+
+
 def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = {"name": "report", "due": "2020-01-01T00:00:00+00:00", "missed": True}
     monkeypatch.setattr(timetable, "entries", lambda _: [entry])

@@ -375,3 +375,14 @@ def test_reports_large_finished_tasks_behind_a_long_task(
     )
     findings = list(broker.queue_fills_disk.check(facts))
     assert ["994 MB of finished tasks" in finding.seen for finding in findings] == [True] * reported
+
+
+@pytest.mark.parametrize(("ready", "size", "key"), [(8, 80, "failed_max_length"), (2, 900, "failed_max_mib")])
+def test_warns_before_the_queue_of_failed_tasks_is_full(
+    healthy: Facts, ready: int, size: int, key: str
+) -> None:
+    policy = {"max-length": 10, "max-length-bytes": 1_000}
+    queue = Queue("celery.failed", "quorum", ready, 0, 0, settings=policy, size=size)
+    (rule,) = (rule for rule in RULES if rule.name == "queue-nearly-full")
+    (finding,) = rule.check(replace(healthy, queues={queue.name: queue}))
+    assert ("dead letter" in finding.seen, key in finding.fix) == (True, True)
