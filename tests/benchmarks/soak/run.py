@@ -314,20 +314,15 @@ class Soak:
     def check_failures(self) -> str:
         if dead := self.cluster.waiting(DEAD_LETTERS):
             raise MeasureError(f"{dead:,} dead letters")
-        limit = self.model.failed_max_length
-        expected = min(self.ledger.sent[FAILURES], limit)
+        expected = self.ledger.sent[FAILURES]
         wait_until(lambda: self.cluster.waiting(FAILED) >= expected, f"{expected:,} failed tasks are kept")
-        return f"{self.cluster.waiting(FAILED):,} (`failed_max_length` is {limit:,}); no dead letters"
+        return f"{self.cluster.waiting(FAILED):,}; no dead letters"
 
     def status(self) -> str:
-        """Accept one problem: nobody has looked at the failed tasks, so their queue may be full."""
         output = self.command("cluster", "status", "--json", accept=ClusterUnhealthyError.exit_code)
-        problems = json.loads(output)["problems"]
-        if not problems:
-            return "healthy"
-        if len(problems) > 1 or not problems[0].startswith(f"queue {FAILED} is full"):
+        if problems := json.loads(output)["problems"]:
             raise MeasureError("; ".join(problems))
-        return f"unhealthy, as expected: {problems[0].partition(': ')[0]}"
+        return "healthy"
 
     def backup(self) -> str:
         password = self.folder / "password"
