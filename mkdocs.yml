@@ -137,6 +137,7 @@ nav:
       - reference/pools.md
       - reference/metrics.md
       - reference/limits.md
+      - reference/formats.md
       - reference/ports.md
       - reference/permissions.md
       - reference/roles.md

@@ -46,6 +46,7 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
     """
     restorable: Definitions = {}
     skipped = []
+    obsolete = _obsolete_after_deployment(found, own)
     for section in KEYS:
         managed = {identity(section, item) for item in own.get(section, [])}
         # A queue that was removed from the inventory keeps its policy (see module rabbitmq_definitions).
@@ -53,13 +54,21 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
         for item in found.get(section, []):
             if identity(section, item) in managed or _is_automatic(item):
                 continue
-            if section == "bindings" and _shortcuts(item, own):
+            if section == "bindings" and identity(section, item) in obsolete:
                 continue
             if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
                 restorable.setdefault(section, []).append(item)
             else:
                 skipped.append(title(section, item))
     return restorable, skipped
+
+
+def _obsolete_after_deployment(found: Definitions, own: Definitions) -> set[str]:
+    """Return the identities of the bindings in ``found`` that a deployment of ``own`` would delete."""
+    vhosts = {binding["vhost"] for binding in own.get("bindings", [])}
+    bindings = [binding for binding in found.get("bindings", []) if binding["vhost"] in vhosts]
+    deployed = {**own, "bindings": [*own.get("bindings", []), *bindings]}
+    return {identity("bindings", binding) for binding in obsolete_bindings(deployed, own)}
 
 
 def title(section: str, item: dict[str, Any]) -> str:

@@ -25,7 +25,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.contract import masking
+from clusterkit.runtime.contract import formats, masking
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -75,9 +75,14 @@ class AuditEntry:
 
     @classmethod
     def from_json(cls, text: str) -> Self | None:
-        """Parse one line of the log. Return None if the line is invalid, for example truncated."""
+        """Parse one line of the log. Return None if the line is invalid, for example truncated.
+
+        Raises:
+            formats.NewerFormatError: a newer clusterkit has written the line.
+        """
         try:
             values = json.loads(text)
+            formats.AUDIT_LOG.check(values.get("format"), "an entry of the audit log")
             return cls(**{name: value for name, value in values.items() if name in _FIELDS})
         except (ValueError, TypeError, AttributeError):
             return None
@@ -146,7 +151,7 @@ def path(cluster: Cluster) -> Path:
 def write(cluster: Cluster, entry: AuditEntry) -> None:
     """Append ``entry`` to the log."""
     with _appending(cluster) as file:
-        file.write(json.dumps(entry.to_json()) + "\n")
+        file.write(json.dumps({**entry.to_json(), "format": formats.AUDIT_LOG.version}) + "\n")
 
 
 @contextlib.contextmanager
@@ -168,13 +173,17 @@ def lines(cluster: Cluster) -> list[str]:
 
 
 def validated(line: str) -> AuditEntry | None:
-    """Parse an audit log line from a host. Return None unless each field has the right type."""
+    """Parse an audit log line from a host. Return None unless each field has the right type.
+
+    A line of a newer format stays on the host. In the local log, a forged one would stop commands for good.
+    """
     if not line or len(line.splitlines()) > 1:
         return None
     try:
         entry = _adapter().validate_json(line, strict=True)
         datetime.fromisoformat(entry.since)
-    except ValueError:
+        formats.AUDIT_LOG.check(json.loads(line).get("format"), "a host's audit log")
+    except (ValueError, formats.NewerFormatError):
         return None
     return entry
 

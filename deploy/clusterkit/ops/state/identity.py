@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import re
 from contextvars import ContextVar
 from shlex import quote
@@ -21,6 +22,7 @@ from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.sharing import old_cluster
+from clusterkit.runtime.contract import formats
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
 
 #: In the state directory: the path of the inventory, relative to the checkout if it is inside.
 INVENTORY_FILE: Final = "inventory-path"
+#: In the state directory: the formats of its files, and of what the cluster's broker and store hold.
+FORMATS_FILE: Final = "formats.json"
+_FORMATS: Final = (formats.STATE, formats.CONTRACT)
 #: In the state's `pki/`: a digest of every CA that the cluster has had. A host may have missed a rotation.
 _CA_DIGESTS_FILE: Final = "authorities"
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
@@ -41,6 +46,7 @@ _any_ca: ContextVar[bool] = ContextVar("any_ca", default=False)
 
 def check_inventory(cluster: Cluster) -> None:
     """Raise PreflightError if the cluster's state was created from another inventory or by an old kit."""
+    _check_formats(cluster)
     old_cluster.check_files(cluster)
     record = cluster.state_dir / INVENTORY_FILE
     owner = _read(record).rstrip("\n")
@@ -70,6 +76,23 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
     path = cluster.directory.relative_to(cluster.root) if inside else cluster.directory
     if _read(cluster.state_dir / INVENTORY_FILE) != f"{path}\n":
         write_private(cluster.state_dir / INVENTORY_FILE, f"{path}\n".encode())
+    versions = json.dumps({kind.name: kind.version for kind in _FORMATS})
+    if _read(cluster.state_dir / FORMATS_FILE) != versions:
+        write_private(cluster.state_dir / FORMATS_FILE, versions.encode())
+
+
+def _check_formats(cluster: Cluster) -> None:
+    """Raise `formats.NewerFormatError` if a newer clusterkit has converted the cluster's data."""
+    path = cluster.state_dir / FORMATS_FILE
+    try:
+        declared = json.loads(_read(path) or "{}")
+        for kind in _FORMATS:
+            kind.check(declared.get(kind.name), f"cluster {cluster.name!r}")
+    except (ValueError, AttributeError) as error:
+        raise PreflightError(
+            f"cannot read {path}: {error}",
+            next_step="delete that file, unless a newer clusterkit has changed the cluster",
+        ) from None
 
 
 @contextlib.contextmanager

@@ -13,6 +13,7 @@ from enum import StrEnum
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self
 
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.failure_record import without_arguments
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 #: The event's field. It is None in a further event about an attempt that another event reports.
 FIELD: Final = "attempt"
 #: Raise it if a value changes its meaning. A reader then falls back on the event's ordinary fields.
-VERSION: Final = 1
+VERSION: Final = formats.EVENTS.version
 #: Characters kept of a name or an id, and of an error or its detail.
 LONGEST_NAME, LONGEST_VALUE = 250, 2_000
 #: Bytes kept of what an attempt logged.

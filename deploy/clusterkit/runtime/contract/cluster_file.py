@@ -4,7 +4,7 @@ A deployment writes one file per role (worker, scheduler, flower, producer) with
 its file through ``$CLUSTERKIT_CONFIG``.
 
 Producers and earlier releases of the app read the file with their own version of clusterkit. They ignore
-unknown keys, so a new key needs only a default. Any other change needs a new `FORMAT`.
+unknown keys, so a new key needs only a default. Any other change needs a new `formats.CLUSTER_FILE`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from clusterkit.runtime import __version__
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 CONFIG_VARIABLE = "CLUSTERKIT_CONFIG"
@@ -32,8 +32,6 @@ SCALER: Final = "scaler-"
 #: In bytes: the `max_message_size` of clusterkit's own brokers. It also limits a result, which may be the
 #: next task's argument.
 MAX_MESSAGE_SIZE: Final = 16 * 2**20
-#: The version of the file's format.
-FORMAT: Final = 1
 
 
 def user_of(producer: str) -> str:
@@ -121,7 +119,7 @@ class ClusterFile:
     max_message_size: int = MAX_MESSAGE_SIZE
     store_replicas: int = 0
     masked_keys: tuple[str, ...] = ()
-    format: int = FORMAT
+    format: int = formats.CLUSTER_FILE.version
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
@@ -129,18 +127,11 @@ class ClusterFile:
 
         Raises:
             NoClusterError: the file does not exist.
-            BadInputError: the file is not a valid cluster file, or has another format.
+            BadInputError: the file is not a valid cluster file, or has a newer format.
         """
         try:
             content: dict[str, Any] = json.loads(Path(path).read_text(encoding="utf-8"))
-            if (version := content.get("format")) != FORMAT:
-                written = "no format version" if version is None else f"format {version!r}"
-                raise BadInputError(
-                    f"the cluster file {path} has {written},"
-                    f" but clusterkit {__version__} reads only format {FORMAT}",
-                    next_step="use the version of clusterkit that deployed the cluster;"
-                    " after an upgrade of the cluster, copy or export the file again",
-                )
+            formats.CLUSTER_FILE.check(content.get("format"), path)
             for key in filter(content.get, ("ca_file", "store_ca_file")):
                 content[key] = str(Path(path).absolute().parent / content[key])
             known = {field.name: content[field.name] for field in fields(cls) if field.name in content}

@@ -15,7 +15,6 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.secrets import RESULT_ROLES, ROLES, Secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -107,15 +106,6 @@ def test_settings_of_a_newer_kit_are_ignored(tmp_path: Path) -> None:
     newer = {**content, "future": 1}
     (tmp_path / "cluster.json").write_text(json.dumps(newer))
     assert ClusterFile.load(tmp_path / "cluster.json") == file
-
-
-@pytest.mark.parametrize(("version", "said"), [({}, "no format version"), ({"format": 2}, "format 2")])
-def test_a_file_of_another_format_is_refused(version: dict[str, int], said: str, tmp_path: Path) -> None:
-    content = cluster_files.cluster_file(loader.load("local", ROOT), SECRETS, "worker").to_json()
-    del content["format"]
-    (tmp_path / "cluster.json").write_text(json.dumps(content | version))
-    with pytest.raises(BadInputError, match=rf"cluster\.json has {said}, but .* reads only format 1"):
-        ClusterFile.load(tmp_path / "cluster.json")
 
 
 def test_scope_sets_the_virtual_host_the_broker_user_and_the_database() -> None:

@@ -29,6 +29,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.deploy import up
+from clusterkit.ops.operations.recovery import migrations
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.state.credentials import keystore, secrets
@@ -37,8 +38,8 @@ from clusterkit.ops.state.lock import cluster_lock, locked_progress
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.ops.state.records.drain_marks import DrainMark
 from clusterkit.ops.state.records.releases import Record, ReleaseEntry
-from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime.contract import pauses
+from clusterkit.ops.state.sharing import old_cluster, snapshot
+from clusterkit.runtime.contract import formats, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.contract.schedule_keys import STATICS
@@ -56,7 +57,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.deploy.up import Deployed
 
-FORMAT: Final = "clusterkit backup 2"
+#: A backup's `format` is this, a space and the version.
+_KIND: Final = "clusterkit backup"
+FORMAT: Final = f"{_KIND} {formats.BACKUP.version}"
 _STORE_TIMEOUT: Final = 5.0  # seconds
 #: The mode bits to back up, and the mode for a file without recorded bits (it may contain a password).
 _PERMISSIONS, _PRIVATE = 0o777, 0o600
@@ -87,6 +90,8 @@ class Backup:
     """The names of the entries from `beat_schedule`. The scheduler deletes those that its app lacks."""
     revoked: dict[str, float] = field(default_factory=dict, repr=False)
     """The revoked task ids and stamps (`revokes.entries`), so that a loaded dump does not run them."""
+    removed: tuple[str, ...] = ()
+    """The settings that were taken out of an older backup's inventory on reading. They are not stored."""
 
     @property
     def vault(self) -> bytes:
@@ -101,18 +106,21 @@ class Backup:
     def to_bytes(self) -> bytes:
         """Serialize the backup to JSON, unencrypted."""
         files = {name: _encode(getattr(self, name)) for name in ("inventory", "state", "shared")}
-        return json.dumps({"format": FORMAT, **asdict(self), "made": self.made.isoformat(), **files}).encode()
+        content = {"format": FORMAT, **asdict(self), "made": self.made.isoformat(), **files}
+        del content["removed"]
+        return json.dumps(content).encode()
 
     @classmethod
     def from_bytes(cls, plain: bytes, path: Path) -> Backup:
         """Parse the decrypted contents of the backup file ``path``.
 
         Raises:
-            BadInputError: the data is not a backup, or has an unsupported format version.
+            BadInputError: the data is not a backup, or has a newer format.
+            PreflightError: see `migrations.migrate`.
         """
         try:
             content = json.loads(plain)
-            _check_format(content["format"])
+            removed = migrations.migrate(content, _version(content["format"], path), path)
             return cls(
                 cluster=content["cluster"],
                 made=datetime.fromisoformat(content["made"]),
@@ -121,23 +129,27 @@ class Backup:
                 definitions=content["definitions"],
                 schedule=tuple(ScheduleEntry(**entry) for entry in content["schedule"]),
                 modes={name: int(mode) for name, mode in content["modes"].items()},
-                shared=_decode(content.get("shared", {})),
+                shared=_decode(content["shared"]),
                 release=ReleaseEntry(**content["release"]) if content.get("release") else None,
                 paused=tuple(Pause(**pause) for pause in content.get("paused", ())),
                 drained=tuple(DrainMark(**mark) for mark in content.get("drained", ())),
                 statics=tuple(content.get("statics", ())),
                 revoked=dict(content.get("revoked", {})),
+                removed=tuple(removed),
             )
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise BadInputError(
                 f"{path} is not a cluster backup: {error}",
                 next_step="use a file created by clusterkit cluster backup",
             ) from None
 
 
-def _check_format(version: str) -> None:
-    if version != FORMAT:
-        raise ValueError(f"the file's format is {version!r}, not {FORMAT!r}")
+def _version(declared: str, path: Path) -> int:
+    kind, _, version = declared.rpartition(" ")
+    if kind != _KIND:
+        raise ValueError(f"the file's format is {declared!r}, not {FORMAT!r}")
+    formats.BACKUP.check(version, path)
+    return int(version)
 
 
 def _encode(files: Files) -> dict[str, str]:
@@ -425,6 +437,13 @@ def require_release(cluster: Cluster, wanted: ReleaseEntry | None, built: str) -
         )
 
 
+def _is_stored(cluster: Cluster, release_id: str) -> bool:
+    """Return whether the release's archive exists, with a runtime library that this version can deploy."""
+    entry = Record.load(cluster).find(release_id)
+    is_old = entry and old_cluster.is_old_release(entry.signatures)
+    return not is_old and bool(release.targets_of(cluster, release_id))
+
+
 def _deploy(
     backup: Backup, cluster: Cluster, options: Options, console: Console
 ) -> tuple[Deployed, list[str], list[str]]:
@@ -445,7 +464,7 @@ def _deploy(
         if source:
             deployment.build()
         elif wanted:
-            deployment.build(stored=wanted.id if release.targets_of(deployment.cluster, wanted.id) else "")
+            deployment.build(stored=wanted.id if _is_stored(deployment.cluster, wanted.id) else "")
         else:
             deployment.build(kept=deployment.pinned_release())
         require_release(cluster, wanted, deployment.ready.built.id)
@@ -526,6 +545,7 @@ def later_pauses(backup: Backup, store: Redis, cluster: Cluster) -> list[str]:
 
 
 def _losses(backup: Backup, cluster: Cluster, present: Secrets, deployed: str) -> Iterator[str]:
+    yield from backup.removed
     yield "waiting, delayed and failed tasks, and dead letters: load any dumps with clusterkit queue load"
     yield "results, open chords, the audit log and earlier releases: a backup has none"
     if not backup.release:

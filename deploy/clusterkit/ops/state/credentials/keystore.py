@@ -36,6 +36,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.state.credentials import vault
 from clusterkit.ops.state.credentials.vault import locked, write_private
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
 
 if TYPE_CHECKING:
@@ -386,6 +387,7 @@ def _start_empty(cluster: Cluster, *, own_vhost: bool) -> None:
 
     key, password_file = Fernet.generate_key().decode(), cluster.state_dir / PASSWORD_FILE
     content = {
+        "format": formats.VAULT.version,
         "cluster": cluster.name,
         **({"vhost": cluster.name} if own_vhost else {}),
         "revision": 1,
@@ -461,6 +463,10 @@ def _decrypted(stored: bytes, secret: vault.Vault, path: Path) -> dict[str, Any]
         content = yaml.safe_load(secret.decrypt(stored, path))
     except (yaml.YAMLError, UnicodeDecodeError):
         raise _damaged(path, "it is not valid YAML") from None  # the parser's error quotes the file
+    try:
+        formats.VAULT.check(content.get("format") if isinstance(content, dict) else None, path)
+    except ValueError:
+        raise _damaged(path, "`format` is invalid") from None
     for name, kind in _FIELDS.items():
         if not (isinstance(content, dict) and isinstance(content.get(name), kind)):
             raise _damaged(path, f"`{name}` is missing or invalid")

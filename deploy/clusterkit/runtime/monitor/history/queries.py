@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from clusterkit.runtime.contract.attempts import State, text
+from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor.history import histogram, schema, text_search
 from clusterkit.runtime.monitor.history.tasks import VIEWS
@@ -406,6 +407,8 @@ class History:
                 database.create_function("has_terms", 3, text_search.has_terms)
                 schema.check_version(database)
                 yield database
+        except NewerFormatError as error:
+            raise HistoryError(f"{error}; {error.next_step}") from error
         except sqlite3.Error as error:
             schema.report_damage(self.path, error)
             if time.monotonic() > deadline:

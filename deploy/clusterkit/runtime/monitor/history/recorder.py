@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.contract.formats import NewerFormatError
+from clusterkit.runtime.monitor.history import migrations, schema
 from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, Inbox
 from clusterkit.runtime.monitor.history.period import PeriodWatch
 from clusterkit.runtime.monitor.history.pruning import Pruner
@@ -25,7 +26,7 @@ from clusterkit.runtime.monitor.history.review import Cluster, Review
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     import kombu
 
@@ -79,8 +80,8 @@ class Recorder(threading.Thread):
         self._broker = broker
         self._path = path.absolute()
         self._old = self._path.with_suffix(f".old{path.suffix}")
-        #: It stays in place, where a rollback finds it.
-        self._of_rc2 = self._path.with_name(schema.RC2_FILE)
+        #: The files that may have an older history. Each is deleted when it is converted, or has expired.
+        self._former = (self._path.with_name(migrations.FILE), self._old)
         self._seconds = days * 24 * schema.HOUR
         self._max_bytes = max_mib * _MIB if max_mib else default_size(self._path.parent)
         limit = f"{self._max_bytes // _MIB:,} MiB{'' if max_mib else ', the default for its disk'}"
@@ -115,6 +116,8 @@ class Recorder(threading.Thread):
                 if isinstance(error, sqlite3.Error):
                     schema.report_damage(self._path, error)
                     self._error = reason = f"cannot write {self._path} ({error}); check the free disk space"
+                elif isinstance(error, NewerFormatError):
+                    self._error = reason = f"{error}; {error.next_step}"
                 elif time.time() - self._until > MAX_LAG:  # not while a broker restarts
                     self._error = reason
                 if reason != logged or not self._error:
@@ -132,9 +135,6 @@ class Recorder(threading.Thread):
             damaged.unlink()
         if not self._path.exists():
             _delete(self._path)  # its log
-            if self._of_rc2.exists() and not self._path.with_suffix(_REPLACED).exists():
-                self._set_aside("the history of 1.0.0rc2 has another format, and was not converted")
-                logger.warning("cannot read %s of 1.0.0rc2; started an empty task history", self._of_rc2)
         self._expire_old()
         try:
             writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
@@ -166,7 +166,7 @@ class Recorder(threading.Thread):
 
     def _expire_old(self) -> None:
         """Delete a file that was set aside when its tasks expire, or before it displaces newer tasks."""
-        for old in (self._old, self._of_rc2):
+        for old in self._former:
             with contextlib.suppress(FileNotFoundError):
                 is_expired = old.stat().st_mtime < time.time() - self._seconds
                 size = self._path.stat().st_size if self._path.exists() else 0
@@ -187,6 +187,9 @@ class Recorder(threading.Thread):
         session = _Session(writer, inbox)
         pruner = Pruner(writer.database)
         review = Review(History(self._path), writer)
+        conversions = [
+            migrations.Conversion(path, writer.database, arguments=self._arguments) for path in self._former
+        ]
         next_chores = next_review = 0.0
         while not self.stopping.is_set() and not self._is_lost():
             has_more = inbox.poll()
@@ -196,6 +199,9 @@ class Recorder(threading.Thread):
                 session.store()
                 self._is_short_of_disk |= pruner.by_size(limit)
                 self._is_short_of_disk &= limit < self._max_bytes
+            if _convert(conversions):
+                pruner.by_size(limit)
+                has_more = True
             self._until = session.advance() or self._until
             self._error = ""
             if time.monotonic() > next_chores:
@@ -280,6 +286,17 @@ def default_size(directory: Path) -> int:
     """Return the bytes that a history in ``directory`` may use if `history_max_mib` is not set."""
     smallest, largest = _DEFAULT_SIZES
     return min(max(int(shutil.disk_usage(directory).total * _DISK_SHARE), smallest), largest)
+
+
+def _convert(conversions: Iterable[migrations.Conversion]) -> bool:
+    """Convert a part of an older history. Return False if nothing is left to convert."""
+    for conversion in conversions:
+        if conversion.step():
+            if conversion.is_complete:
+                _delete(conversion.path)
+                logger.info("converted the task history %s", conversion.path)
+            return True
+    return False
 
 
 def _delete(database: Path) -> None:

@@ -16,6 +16,7 @@ import sqlite3
 import zlib
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
 from clusterkit.runtime.monitor.history.tasks import Doubt, Task
 
@@ -23,11 +24,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-#: The file's name in Flower's working directory. 1.0.0rc2 checks no version, so it must not find this file.
+#: The file's name in Flower's working directory.
 FILE: Final = "history.db"
-RC2_FILE: Final = "history.sqlite3"
-#: The file's `user_version`. Raise it with any change to the tables, to a column's meaning, or to `INDEXES`.
-VERSION: Final = 2
+#: Raise it with any change to the tables, to a column's meaning, to `INDEXES`, or to the values in a row: the
+#: previous release takes a row with an unknown field or state for damage, and discards the whole file.
+VERSION: Final = formats.HISTORY.version
 #: The suffix of an empty file that tells the recorder to replace the history.
 DAMAGED: Final = ".damaged"
 #: Seconds that a row of `totals` covers.
@@ -99,12 +100,13 @@ SqlValue: TypeAlias = Any
 
 
 class VersionError(sqlite3.DatabaseError):
-    """Another version of clusterkit has written the file."""
+    """The file has an older schema."""
 
 
 def check_version(database: sqlite3.Connection) -> None:
-    """Raise `VersionError` unless the file is new or has this schema."""
+    """Raise `VersionError` or `formats.NewerFormatError` unless the file is new or has this schema."""
     version = database.execute("PRAGMA user_version").fetchall()[0][0]
+    formats.HISTORY.check(version, "the task history")
     if version != VERSION and (version or database.execute("PRAGMA table_info(tasks)").fetchall()):
         raise VersionError(f"the history's file had schema version {version} instead of {VERSION}")
 

@@ -29,7 +29,7 @@ Event = dict[str, Any]
 _LOG_BYTES: Final = 6 * 2**20
 #: Recent tasks whose row numbers stay in memory, because a lookup in the word index costs more.
 _MAX_NUMBERS: Final = 50_000
-_ADD_TOTALS: Final = f"""
+ADD_TOTALS: Final = f"""
 INSERT INTO totals VALUES (?{", ?" * 19}) ON CONFLICT (step, time, name, queue) DO UPDATE SET
     succeeded = succeeded + excluded.succeeded, failed = failed + excluded.failed,
     retried = retried + excluded.retried,
@@ -72,7 +72,7 @@ class Writer:
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
                 f"BEGIN; {schema.TABLES} COMMIT;"
             )
-        except sqlite3.Error:
+        except Exception:
             self.database.close()
             raise
 
@@ -238,4 +238,4 @@ class _Batch:
         for (minute, name, queue), totals in self._totals.items():
             values = totals.values()
             for step in (schema.MINUTE, schema.HOUR):
-                self._database.execute(_ADD_TOTALS, (step, minute - minute % step, name, queue, *values))
+                self._database.execute(ADD_TOTALS, (step, minute - minute % step, name, queue, *values))

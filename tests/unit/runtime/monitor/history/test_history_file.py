@@ -8,17 +8,18 @@ import shutil
 import sqlite3
 import time
 import zlib
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import kombu
 import pytest
 
-from clusterkit.runtime.contract.attempts import Link
+from clusterkit.runtime.contract.attempts import Attempt, Link
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.recorder import Recorder
-from clusterkit.runtime.monitor.history.tasks import Task
+from clusterkit.runtime.monitor.history.tasks import Doubt, Task
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.inputs.task_events import record, run
 
@@ -50,23 +51,14 @@ def test_a_change_of_the_schema_needs_a_new_version() -> None:
     assert (schema.VERSION, zlib.crc32(layout.encode())) == (2, 370_609_373)
 
 
-def test_leaves_the_file_of_rc2_for_a_rollback_until_it_expires(tmp_path: Path) -> None:
-    path, former = tmp_path / schema.FILE, tmp_path / "history.sqlite3"
-    sql(former, "CREATE TABLE tasks (number INTEGER PRIMARY KEY, id)")
-    content = former.read_bytes()
-    for _ in range(2):
-        assert start_recorder(path) == ["the history of 1.0.0rc2 has another format, and was not converted"]
-    assert record(path, run("new", time.time())).task("new")
-    assert former.read_bytes() == content
-    assert path.with_suffix(".queue") == former.with_suffix(".queue"), "both versions read the same queue"
-    os.utime(former, (0, time.time() - 8 * 86_400))
-    start_recorder(path)
-    assert not former.exists()
+def test_a_new_value_in_a_row_needs_a_new_version() -> None:
+    """The previous release would take such a row for damage, and discard the history after a rollback."""
+    values = [*(field.name for field in fields(Attempt)), *Link._fields, *Doubt]
+    assert (schema.VERSION, zlib.crc32(" ".join(values).encode())) == (2, 2_442_073_603)
 
 
-@pytest.mark.parametrize("version", [0, 99])
-def test_sets_aside_a_file_of_another_version(path: Path, version: int) -> None:
-    change, reason = f"PRAGMA user_version = {version}", f"schema version {version}"
+def test_sets_aside_an_older_file(path: Path) -> None:
+    change, reason = "PRAGMA user_version = 1", "schema version 1"
     with contextlib.closing(sqlite3.connect(path)) as database:  # while it is open, the change is in the log
         database.execute(change)
         with pytest.raises(HistoryError, match=reason):
@@ -102,7 +94,7 @@ def test_a_failed_start_does_not_set_the_new_file_aside(path: Path, monkeypatch:
 def test_deletes_the_old_file_when_it_expires_or_the_disk_fills(
     path: Path, monkeypatch: pytest.MonkeyPatch, days: int, free_mib: int, *, is_kept: bool
 ) -> None:
-    sql(path, "PRAGMA user_version = 99")
+    sql(path, "PRAGMA user_version = 1")
     start_recorder(path)
     os.utime(path.with_name(OLD), (0, time.time() - days * 86_400))
     disk = shutil.disk_usage(path)._replace(free=free_mib * 2**20)

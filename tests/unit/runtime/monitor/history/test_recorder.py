@@ -186,14 +186,14 @@ def test_replaces_a_damaged_file(monitor: Monitor, intact: int) -> None:
     assert path.with_name("history.old.db").read_bytes().endswith(damaged[-100:])
 
 
-def test_records_again_after_a_rollback(monitor: Monitor) -> None:
+def test_records_again_if_the_file_has_no_conversion(monitor: Monitor) -> None:
     with contextlib.closing(sqlite3.connect(monitor.history.path)) as database:
-        database.executescript("ALTER TABLE tasks ADD COLUMN later; PRAGMA user_version = 99")
+        database.executescript("ALTER TABLE tasks ADD COLUMN other; PRAGMA user_version = 1")
     with monitor.recording():
         monitor.publish(run("new", time.time()))
         monitor.run_tasks(0)
     assert monitor.history.task("new")
-    assert ["schema version 99" in gap.reason for gap in monitor.history.gaps()] == [True]
+    assert ["schema version 1" in gap.reason for gap in monitor.history.gaps()] == [True]
 
 
 def test_takes_only_announcements_from_the_producers_exchange(monitor: Monitor) -> None:
