@@ -1,6 +1,6 @@
-"""Upgrades a lab that the previous version of clusterkit has deployed, as docs/howto/upgrade.md describes.
+"""Upgrades a cluster that the previous version of clusterkit has deployed (docs/howto/upgrade.md).
 
-The producers keep the previous version's library and client file. The test needs the repository's history.
+The producers keep the previous version's library and files. The test needs the repository's history.
 """
 
 from __future__ import annotations
@@ -10,134 +10,176 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from clusterkit.runtime import __version__
 from tests.support.commands import checkout
-from tests.support.harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
+from tests.support.harness import ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT, WAIT_TIMEOUT, eventually
 from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
 #: The latest release (CONTRIBUTING.md), and the last commit that has its version.
-PREVIOUS_VERSION = "1.0.0rc2"
-PREVIOUS_COMMIT = "ff3ad10d"
-#: Only the clone that created a lab may remove it, so the leftovers of another run must have another name.
-NAME = f"{LAB}-{os.getpid()}"
-#: Paused from before the upgrade until after it, so that its tasks must be run by the new version.
-HELD = "io"
-CONNECT = f"""
-import json, os, sys
-from pathlib import Path
-from celery import chord
-from clusterkit.runtime import client
-app = client.connect(path=Path(sys.argv[1]), timeout={WAIT_TIMEOUT})
-def call(task, *arguments, queue="default", **options):
-    return app.signature(f"tasks.probes.{{task}}", arguments, queue=queue, **options)
-def answer(value):
-    print(json.dumps(value), flush=True)
-    os._exit(0)
-"""
-SEND = f"""{CONNECT}
-sent = {{
-    "finished": call("echo", "finished").delay(),
-    "failed": call("fail").delay(),
-    "running": call("sleep", 240, queue="cpu").delay(),
-    "waiting": call("echo", "waiting", queue="{HELD}").delay(),
-    "delayed": call("echo", "delayed", countdown=180).delay(),
-    "tomorrow": call("echo", countdown=86_400).delay(),
-    "chain": (call("echo", "chain", queue="{HELD}") | call("echo")).delay(),
-    "chord": chord([call("echo", 1), call("echo", 2, queue="{HELD}")], call("echo"), app=app)(),
-}}
-sent["failed"].get(timeout={WAIT_TIMEOUT}, propagate=False)
-answer({{name: result.id for name, result in sent.items()}})
-"""
-READ = f"{CONNECT}\nanswer([app.AsyncResult(id_).get(timeout={WAIT_TIMEOUT}) for id_ in sys.argv[2:]])"
-STATE = f"{CONNECT}\nanswer(app.AsyncResult(sys.argv[2]).state)"
-VERSION = (
-    "/opt/clusterkit/releases/current/venv/bin/python -c"
-    " 'from clusterkit.runtime import __version__; print(__version__)'"
+PREVIOUS_VERSION = "1.0.0rc3"
+PREVIOUS_COMMIT = "2f0ffcdd"
+CLIENTS = ROOT / "tests/support/clients"
+PRODUCER = "producers: [{name: web, schedule: true, revoke: true}]\n"
+VERSION = "releases/current/venv/bin/python -c 'import clusterkit.runtime as kit; print(kit.__version__)'"
+#: What `task show` says about the task itself, as opposed to advice and the present time.
+SHOWN = (
+    *("name", "state", "queue", "args", "kwargs", "result", "error", "traceback"),
+    *("sent", "due", "parent", "attempts", "workflow"),
 )
-RESULTS = {
-    "finished": "finished",
-    "running": 240,
-    "waiting": "waiting",
-    "delayed": "delayed",
-    "chain": "chain",
-    "chord": [1, 2],
-}
 
 
-@pytest.fixture
-def clone(tmp_path: Path) -> Iterator[Path]:
-    """A clone of the previous release, with a lab of three blank hosts."""
-    needs_docker()
-    folder = tmp_path / "clone"
-    checkout.clone(folder)
-    checkout.succeed(folder, "git tag tested")
+@dataclass
+class Clone:
+    """A clone of the repository, and the name of its cluster."""
+
+    folder: Path
+    name: str
+
+    def run(self, line):
+        return checkout.succeed(self.folder, line)
+
+    def kit(self, words):
+        return self.run(f"./clusterkit {words} --cluster {self.name}")
+
+    def json(self, words):
+        return json.loads(self.kit(f"{words} --json"))
+
+    def versions(self):
+        """Return the versions of the runtime library in the hosts' current releases."""
+        if self.name == "local":
+            return {self.run(f".cluster/local/{VERSION}").strip()}
+        lab = LabCluster(self.name, self.folder / "deploy/clusters" / self.name)
+        return {lab.on(host, f"/opt/clusterkit/{VERSION}").strip() for host in ("h1", "h2", "h3")}
+
+
+@pytest.fixture(params=["local", "hosts"])
+def clone(request, tmp_path):
+    """A clone of the previous release, with its local cluster or a lab of three blank hosts."""
+    is_local = request.param == "local"
+    if not is_local:
+        needs_docker()
+    # Only the clone that created a lab may remove it, so the leftovers of another run must have another name.
+    clone = Clone(tmp_path / "clone", "local" if is_local else f"{LAB}-{os.getpid()}")
+    checkout.clone(clone.folder)
+    clone.run(f"git tag tested && git checkout --quiet {PREVIOUS_COMMIT}")
     try:
-        checkout.succeed(folder, f"git checkout --quiet {PREVIOUS_COMMIT}")
-        checkout.succeed(folder, f"./clusterkit lab up --hosts 3 --lab {NAME}")
-        yield folder
+        if is_local:
+            checkout.set_port_base(clone.folder, PORT_BASE)
+        else:
+            clone.run(f"./clusterkit lab up --hosts 3 --lab {clone.name}")
+        variables = clone.folder / "deploy/clusters" / clone.name / "group_vars"
+        with (variables / ("all/web.yml" if (variables / "all").is_dir() else "all.yml")).open("a") as file:
+            file.write(PRODUCER)
+        yield clone
     finally:
-        checkout.succeed(folder, f"git checkout --quiet tested && ./clusterkit lab destroy --lab {NAME}")
+        destroy = "cluster destroy --yes" if is_local else f"lab destroy --lab {clone.name}"
+        clone.run(f"./clusterkit {destroy}")
 
 
-def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) -> None:
-    def kit(words: str) -> str:
-        return checkout.succeed(clone, f"./clusterkit {words} --cluster {NAME}")
+def stored(clone, ids):
+    """Return what the commands show of the tasks ``ids``, the pause and the changed schedule entry."""
+    tasks = {name: clone.json(f"task show {task_id}") for name, task_id in ids.items()}
+    entries = {entry["name"]: entry for entry in clone.json("schedule list")["entries"]}
+    return {
+        "history": {name: {key: task[key] for key in SHOWN} for name, task in tasks.items()},
+        "search": [task["id"] for task in clone.json("task search stock")["tasks"]],
+        "failed": clone.json("failed list")["failed"],
+        "traceback": clone.json(f"failed show {ids['failed']}"),
+        "dead": clone.json("failed list --dead")["failed"],
+        "letter": clone.json(f"failed show --dead {ids['dead']}")["failed"][0]["body"],
+        "pause": [note for note in tasks["waiting"]["notes"] if "was paused by" in note],
+        "schedule": {key: entries["remind"][key] for key in ("task", "rule", "last_run", "enabled")},
+    }
 
-    def old_producer(script: str, *arguments: str) -> Any:
-        command = [sys.executable, "-c", script, str(file), *arguments]
-        return json.loads(subprocess.run(command, env=old, stdout=subprocess.PIPE, check=True).stdout)
 
-    def versions() -> set[str]:
-        lab = LabCluster(NAME, clone / "deploy" / "clusters" / NAME)
-        return {lab.on(host, VERSION).strip() for host in ("h1", "h2", "h3")}
+def settle(clone, ids):
+    """Wait until the history has the end of the last of the tasks ``ids``, and the revoke."""
 
-    kit("cluster up")
-    library = shutil.copytree(clone / "deploy" / "clusterkit", tmp_path / "old" / "clusterkit")
+    def is_recorded():
+        attempts = clone.json(f"task show {list(ids.values())[-1]}")["attempts"]
+        has_ended = [attempt["state"] for attempt in attempts] == ["SUCCESS"]
+        return has_ended and clone.json(f"task show {ids['revoked']}")["state"] == "REVOKED"
+
+    eventually(is_recorded, what="the history is current", every=2)
+
+
+def without_additions(found, before):
+    """Return ``found`` without the fields that ``before`` lacks, which a newer command may add."""
+    if isinstance(found, dict) and isinstance(before, dict):
+        return {key: without_additions(value, before[key]) for key, value in found.items() if key in before}
+    if isinstance(found, list) and isinstance(before, list) and len(found) == len(before):
+        return list(map(without_additions, found, before))
+    return found
+
+
+def test_upgrade_rollback_and_release_lose_no_task(clone, tmp_path):
+    def producer(environment, action, ids=None):
+        command = [
+            sys.executable,
+            CLIENTS / "stored_work.py",
+            file,
+            str(WAIT_TIMEOUT),
+            action,
+            json.dumps(ids),
+        ]
+        return json.loads(subprocess.check_output(command, env=environment))
+
+    def assert_whole(version):
+        assert clone.versions() == {version}
+        assert without_additions(stored(clone, ids), before) == before
+        assert producer(old, "read", ids) == producer(ENVIRONMENT, "read", ids) == results
+        audit = clone.json("cluster audit --lines 500")
+        assert without_additions(audit[: len(logged)], logged) == logged
+        logged[:] = audit
+        # The next phase must also keep what this version has recorded.
+        ids[f"probe {len(ids)}"] = clone.kit("submit tasks.probes.echo '[1]' --no-wait").strip()
+        settle(clone, ids)
+        before.update(stored(clone, ids))
+        results.update(producer(old, "read", ids))
+
+    clone.kit("cluster up")
+    library = shutil.copytree(clone.folder / "deploy/clusterkit", tmp_path / "old/clusterkit")
     old = ENVIRONMENT | {"PYTHONPATH": str(library.parent)}
-    file = shutil.copy(clone / ".cluster" / NAME / "client.json", tmp_path)
-    kit(f"queue pause {HELD} --reason upgrade")
-    sent = old_producer(SEND)
+    file = shutil.copy(clone.folder / ".cluster" / clone.name / "producers/web.json", tmp_path)
+    clone.kit("queue pause io --reason upgrade")
+    ids = producer(old, "send")
+    settle(clone, ids)
+    before, results = stored(clone, ids), producer(old, "read", ids)
+    logged = clone.json("cluster audit --lines 500")
+    assert [failure["id"] for failure in before["failed"] + before["dead"]] == [ids["failed"], ids["dead"]]
+    assert (before["search"], len(before["pause"])) == ([ids["failed"]], 1)
+    assert {results[name][0] for name in ("waiting", "tomorrow", "chain", "chord")} == {"PENDING"}
 
-    steady = [
-        sys.executable,
-        str(ROOT / "tests/support/clients/steady_client.py"),
-        str(file),
-        str(MAKE_TIMEOUT),
-    ]
+    steady = [sys.executable, CLIENTS / "steady_client.py", file, str(MAKE_TIMEOUT)]
     with subprocess.Popen(steady, env=old, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
         try:
-            assert load.stdout
             assert load.stdout.readline() == "ready\n"
-            checkout.succeed(clone, "git checkout --quiet tested")
-            kit("cluster preflight")
-            kit("cluster up")
-            assert versions() == {__version__}
-            kit("cluster rollback")
-            assert versions() == {PREVIOUS_VERSION}
-            kit("cluster release")
-            assert versions() == {__version__}
-            assert old_producer(STATE, sent["waiting"]) == "PENDING"
-            kit(f"queue resume {HELD}")
+            clone.run("git checkout --quiet --merge tested")
+            clone.kit("cluster preflight")
+            for step in ("up", "rollback", "release"):
+                clone.kit(f"cluster {step}")
+                assert_whole(PREVIOUS_VERSION if step == "rollback" else __version__)
+            clone.kit("queue resume io")
             ledger = json.loads(load.communicate()[0])
         finally:
             load.kill()
 
     assert Path(ledger["kit"]).is_relative_to(library)
     assert ledger["lost"] == []
-    assert old_producer(READ, *(sent[name] for name in RESULTS)) == list(RESULTS.values())
-    kit("cluster status --probe")
-    assert [failure["id"] for failure in json.loads(kit("failed list --json"))["failed"]] == [sent["failed"]]
-    assert json.loads(kit("failed list --dead --json"))["failed"] == []
-    kit(f"queue dump celery.delayed {tmp_path / 'delayed'}")
-    assert sent["tomorrow"] in (tmp_path / "delayed").read_text()
+    ended = producer(old, "wait", {name: ids[name] for name in ("waiting", "chain", "chord", "revoked")})
+    assert [ended[name][1] for name in ("waiting", "chain", "chord")] == ["waiting", "chain", [1, 2]]
+    assert ended["revoked"][0] == "REVOKED"
+    clone.kit("cluster status --probe")
+    clone.kit(f"queue dump celery.delayed {tmp_path / 'delayed'}")
+    assert (tmp_path / "delayed").read_text().count(f'"id": "{ids["tomorrow"]}"') == 1
     MEASUREMENTS.append(
-        f"upgrade from {PREVIOUS_VERSION}, rollback and release: {ledger['confirmed']} tasks confirmed,"
-        f" 0 lost; calls waited {ledger['waits']} s"
+        f"upgrade from {PREVIOUS_VERSION}, rollback and release ({clone.name}): {ledger['confirmed']} tasks"
+        f" confirmed, 0 lost; calls waited {ledger['waits']} s; {len(ids)} tasks and {len(logged)} audit"
+        " entries read back"
     )
