@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.queues.dump_file import (
     CHECKSUM,
     FORMAT,
+    KIND,
     MESSAGES,
     Writer,
     checksum_of,
@@ -44,7 +47,7 @@ def check(path: Path) -> Summary:
     """Validate every line of a dump file and return its summary.
 
     Raises:
-        BadInputError: the file is not a dump file, or is corrupt.
+        BadInputError: the file is not a dump file, is corrupt, or has a newer format.
     """
     head, count, end = None, 0, None
     for number, line in _lines(path):
@@ -90,11 +93,20 @@ def _lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
             for number, text in enumerate(file, 1):
                 if not text.endswith("\n"):
                     return  # the writer was killed mid-line, so this message is still in its queue
+                if number == 1:  # before the checksum, which a later format may compute differently
+                    _check_version(text, path)
                 yield number, _parse(text, f"{path}, line {number}")
     except OSError as error:
         raise BadInputError(
             f"cannot read {path}: {error.strerror}", next_step="check the path and the file's permissions"
         ) from error
+
+
+def _check_version(header: str, path: Path) -> None:
+    with contextlib.suppress(ValueError, LookupError, AttributeError, TypeError):  # `check` reports those
+        kind, _, version = json.loads(header)["format"].rpartition(" ")
+        if kind == KIND:
+            formats.DUMP.check(version, path)
 
 
 def _parse(text: str, where: str) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import IO, TYPE_CHECKING, Any, Final, Self
 
+from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.queues.messages import batches
 
@@ -25,7 +26,9 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.monitor.queues.messages import Message, Reader
 
-FORMAT: Final = "clusterkit messages 1"
+#: The header's `format` is this, a space and the version.
+KIND: Final = "clusterkit messages"
+FORMAT: Final = f"{KIND} {formats.DUMP.version}"
 CHECKSUM, MESSAGES = "sha256", "messages"
 #: The folder for dropped messages, in the state of the command or of Flower.
 DROPPED: Final = "dropped"
