@@ -58,6 +58,7 @@ def cluster(shared: LocalCluster, folder: Path) -> Iterator[LocalCluster]:
         queues={pool: {} for pool in POOLS},
         worker_nodes=[
             {"name": pool, "pool": pool, "queues": [pool], "concurrency": 1 if pool == "solo" else 2}
+            | {"time_limit": 600}  # without the key, the consumer timeout covers any limit of the app
             for pool in POOLS
         ],
     )

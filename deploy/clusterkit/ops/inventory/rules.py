@@ -233,10 +233,9 @@ def _hosts_are_workers(written: RawSettings) -> Iterator[Finding]:
 
 
 def _soft_limit_is_lower(written: RawSettings) -> Iterator[Finding]:
-    default = WorkerNode.model_fields["time_limit"].default
     for path, node in written.nodes():
-        limits = {"time_limit": default} | profile_defaults(written.raw, node) | node
-        soft, hard = node.get("soft_time_limit"), limits["time_limit"]
+        limits = profile_defaults(written.raw, node) | node
+        soft, hard = node.get("soft_time_limit"), limits.get("time_limit")
         if isinstance(soft, int) and isinstance(hard, int) and soft >= hard:
             origin = "" if "time_limit" in node else ", the default"
             yield (*path, "soft_time_limit"), f"{soft} s must be below time_limit ({hard} s{origin})"

@@ -31,7 +31,7 @@ class NodeSettings(TypedDict, total=False):
     pool: str
     concurrency: int | Literal["auto"] | dict[str, float]  # a dict has the bounds of autosizing
     prefetch_multiplier: int
-    time_limit: int
+    time_limit: int | None
     soft_time_limit: int | None
     max_tasks_per_child: int | None
     max_memory_per_child: str | None

@@ -190,7 +190,7 @@ def test_check_calls_app_setup_and_shows_overridden_settings(export: Export) -> 
     export.node = worker.node_file(cluster, WorkerNode(name="away", queues=("default",)))
     output, errors = export.run("check", "--json")
     assert "pay" in json.loads(output)["tasks"]
-    assert "task_time_limit = 7200; clusterkit: 3600 on node away" in errors
+    assert "task_time_limit = 7200; clusterkit: None on node away" in errors
     assert "task_acks_late = False; clusterkit: True" in errors
 
 
@@ -201,7 +201,7 @@ def test_a_node_logs_the_overridden_settings_when_it_loads_the_app(export: Expor
     done = subprocess.run(load, env=variables, cwd=export.folder, capture_output=True, text=True, check=True)
     overridden = [line.strip() for line in done.stderr.splitlines() if "; clusterkit: " in line]
     assert [line.partition(" (")[0] for line in overridden] == [
-        "task_time_limit = 7200; clusterkit: 3600 on node away"
+        "task_time_limit = 7200; clusterkit: None on node away"
     ]
 
 

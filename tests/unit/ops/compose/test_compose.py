@@ -200,7 +200,7 @@ def test_fingerprint_covers_all_files_except_the_definitions(
     cluster: Cluster, passwords: Secrets, planned: dict[str, Service]
 ) -> None:
     limit = cluster.queues["cpu"].model_copy(update={"delivery_limit": 5})
-    longer = cluster.worker_nodes[0].model_copy(update={"time_limit": 90_000})
+    longer = cluster.worker_nodes[0].model_copy(update={"time_limit": 9_000_000})
     queues = plan(cluster.model_copy(update={"queues": {**cluster.queues, "cpu": limit}}), passwords)
     nodes = plan(cluster.model_copy(update={"worker_nodes": (longer, *cluster.worker_nodes[1:])}), passwords)
 

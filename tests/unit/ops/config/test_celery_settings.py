@@ -12,10 +12,12 @@ from celery.app.defaults import DEFAULTS
 
 from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, topology
+from clusterkit.ops.config.roles import worker
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.config import celery_settings as rules
+from clusterkit.runtime.core.config.profiles import HOLD_VARIABLE
 from clusterkit.runtime.release.checks.collect import settings
 from clusterkit.runtime.release.checks.rules import of_settings
 from tests.tools.settingstable import OTHER_BACKENDS, UNCHANGED
@@ -168,8 +170,20 @@ def test_the_timeouts_cover_the_apps_limit_even_after_the_next_release(
     inventory.nodes(f"name: all{node}")
     cluster, _ = deploy(inventory.load(), joined(**own, worker_prefetch_multiplier=2))
     for model in (cluster, deploy(cluster, joined())[0]):
-        assert topology.consumer_timeout_ms(model, "cpu") == (3 * 2 * longest + 300) * 1_000
+        hold = 3 * 2 * longest if node else 21 * 86_400  # without the key, a release may have no limit
+        assert topology.consumer_timeout_ms(model, "cpu") == (hold + 300) * 1_000
         assert model.stop_timeout_of(model.worker_nodes[0]) == longest + 30
+
+
+@pytest.mark.parametrize("own", [{}, {"task_soft_time_limit": 7_200}])
+def test_no_task_is_killed_at_a_limit_that_nobody_has_set(inventory: Inventory, own: dict[str, int]) -> None:
+    inventory.nodes("name: all")
+    cluster, _ = deploy(inventory.load(), joined(**own))
+    (node,) = cluster.worker_nodes
+    exported = worker.node_file(cluster, node)
+    assert "--time-limit" not in exported.options
+    hold = int(exported.environment[HOLD_VARIABLE])
+    assert 21 * 86_400 == hold < topology.consumer_timeout_ms(cluster, "cpu") / 1_000
 
 
 def test_unlimited_prefetch_becomes_enough_to_fill_every_batch(inventory: Inventory) -> None:

@@ -92,4 +92,4 @@ def test_each_profile_gets_a_node(inventory: Inventory) -> None:
     inventory.write(APP + "queues: {default: , mail: , video: {profile: long-tasks}}")
     cluster = inventory.load()
     assert consumed(cluster) == {"default": "default mail", "long-tasks": "video"}
-    assert [node.time_limit for node in cluster.worker_nodes] == [3_600, 86_400]
+    assert [node.time_limit for node in cluster.worker_nodes] == [None, 86_400]

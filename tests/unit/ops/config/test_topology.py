@@ -163,7 +163,7 @@ def test_each_task_queue_has_one_policy_with_its_limits(document: dict[str, Any]
         "overflow": "reject-publish",
         "delivery-limit": 3,
         "max-length": 7,
-        "consumer-timeout": 3_900_000,
+        "consumer-timeout": (21 * 86_400 + 300) * 1_000,
         "delayed-retry-type": "failed",
         "delayed-retry-min": 250,
         "delayed-retry-max": 5_000,

@@ -50,7 +50,7 @@ def test_defaults_are_filled_in(inventory: Inventory) -> None:
         "prefork",
         "auto",
         1,
-        3_600,
+        None,
     )
     assert (cpu.max_tasks_per_child, io.max_tasks_per_child) == (None, None)
     assert cluster.warnings == ()
@@ -895,10 +895,6 @@ NODE_MISTAKES = {
         f"name: n, {NODE}, time_limit: 60, soft_time_limit: 60",
         "soft_time_limit: 60 s must be below time_limit (60 s)",
     ),
-    "a soft limit above the default": (
-        f"name: n, {NODE}, soft_time_limit: 4000",
-        "soft_time_limit: 4000 s must be below time_limit (3600 s, the default)",
-    ),
     "a number of seconds with a unit": (
         f"name: n, {NODE}, time_limit: 1h",
         "time_limit: must be an integer, not the string '1h'",
@@ -970,7 +966,13 @@ def test_node_inherits_defaults_from_its_queue_profile(inventory: Inventory) -> 
     found = [
         (cluster.profile_of(node), node.prefetch_multiplier, node.time_limit) for node in cluster.worker_nodes
     ]
-    assert found == [("throughput", 60, 60), ("long-tasks", 1, 86_400), ("default", 1, 3_600)]
+    assert found == [("throughput", 60, 60), ("long-tasks", 1, 86_400), ("default", 1, None)]
+
+
+def test_rejects_a_soft_limit_above_the_profiles_limit(inventory: Inventory) -> None:
+    inventory.profiled("name: a, queues: [cpu]", "name: b, queues: [io], soft_time_limit: 90000")
+    with pytest.raises(InventoryError, match=r"must be below time_limit \(86400 s, the default\)"):
+        inventory.load()
 
 
 def test_rejects_node_with_mixed_profiles(inventory: Inventory) -> None:

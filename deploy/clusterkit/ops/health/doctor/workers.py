@@ -16,7 +16,7 @@ from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.core.config import capabilities
-from clusterkit.runtime.core.config.profiles import PROFILES
+from clusterkit.runtime.core.config.profiles import LONG_TASK, PROFILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -80,12 +80,13 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
             continue
         timeout = facts.cluster.stop_timeout_of(worker.wanted)
         task, seconds = _longest(facts, worker)
-        if timeout < seconds <= worker.wanted.time_limit:
+        limit = worker.wanted.time_limit
+        if timeout < seconds <= (limit or seconds):
             key = "grace_period" if worker.wanted.external else "stop_timeout"
             yield Finding(
                 f"{worker.name} is running a task for longer than its stop timeout",
                 seen=f"{task} for {seconds:.0f} s; {key} {timeout} s",
-                fix=f"set `{key}: {worker.wanted.time_limit + STOP_MARGIN}`, then run"
+                fix=f"set `{key}: {(limit or max(round(2 * seconds), LONG_TASK)) + STOP_MARGIN}`, then run"
                 f" {_apply(facts, worker)}",
             )
 
@@ -112,7 +113,7 @@ def time_limit_near(facts: Facts) -> Iterator[Finding]:
         if worker.wanted is None or worker.wanted.pool in _UNLIMITED:
             continue
         for task in worker.active:
-            limit = float(own.get(task["name"], worker.wanted.time_limit))
+            limit = float(own.get(task["name"], worker.wanted.time_limit or 0))
             seconds = facts.now - (task["time_start"] or facts.now)
             if NEARLY * limit < seconds <= limit:
                 yield Finding(
@@ -127,11 +128,12 @@ def time_limit_not_enforced(facts: Facts) -> Iterator[Finding]:
     """Report tasks running past their time limit because the threads or eventlet pool cannot kill them."""
     for worker in facts.nodes:
         task, seconds = _longest(facts, worker)
-        if worker.wanted and worker.wanted.pool in _UNLIMITED and seconds > worker.wanted.time_limit:
+        limit = worker.wanted.time_limit if worker.wanted else None
+        if worker.wanted and limit and worker.wanted.pool in _UNLIMITED and seconds > limit:
             queue = facts.queue_of(task)
             yield Finding(
                 f"{task} on {worker.name} has exceeded a time limit that its pool does not enforce",
-                seen=f"{seconds:.0f} s; time_limit {worker.wanted.time_limit} s, pool {worker.wanted.pool};"
+                seen=f"{seconds:.0f} s; time_limit {limit} s, pool {worker.wanted.pool};"
                 f" after {_consumer_timeout(facts, queue):.0f} s the broker redelivers it",
                 fix=f"if it hangs: {facts.cluster.command('cluster restart', worker.service)};"
                 " otherwise raise `time_limit`. `pool: prefork` enforces the limit",
@@ -223,7 +225,7 @@ def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, 
         yield "pool", "not prefork", wanted.pool
     elif wanted.pool == "prefork":
         soft, hard = pool["timeouts"]
-        yield "time_limit", hard, wanted.time_limit
+        yield "time_limit", hard or None, wanted.time_limit
         yield "soft_time_limit", soft, wanted.soft_time_limit
 
 

@@ -18,8 +18,6 @@ APP_SETTINGS_FILE: Final = "app-settings.json"
 #: The keys that a cluster takes from its app only in the first deployment. A later change would strand the
 #: stored results or schedule entries, or reverse the priorities of exported producers.
 CHOICES: Final = ("result_backend", "beat_scheduler", "priority_order")
-#: Seconds that a task has to clean up if the app has a soft time limit beyond the default hard limit.
-_CLEAN_UP: Final = 300
 
 
 class AppSettings(Model):
@@ -51,8 +49,6 @@ class AppSettings(Model):
         pool = merged.get("pool", node.pool)
         unused = {*(PREFORK_KEYS if pool != "prefork" else ()), *(["concurrency"] if pool == "solo" else ())}
         merged |= {key: None if key in PREFORK_KEYS else "auto" for key in unused & merged.keys()}
-        if not self.time_limit and (self.soft_time_limit or 0) >= merged.get("time_limit", float("inf")):
-            merged["time_limit"] = (self.soft_time_limit or 0) + _CLEAN_UP
         if "prefetch_multiplier" in merged:
             needed = batch(self.batched, node.queues, default_queue)
             merged["prefetch_multiplier"] = max(merged["prefetch_multiplier"], needed)

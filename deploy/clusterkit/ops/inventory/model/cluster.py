@@ -313,14 +313,16 @@ class Cluster(Settings):
         raises the result even above the inventory's limit, because Celery 5.7 copies it to every task.
         """
         if not self.app_settings:
-            return node.time_limit
+            return node.longest_task
         limits = [
-            self._node_with(settings, node).time_limit for settings in (AppSettings(), *self.app_settings)
+            self._node_with(settings, node).longest_task for settings in (AppSettings(), *self.app_settings)
         ]
-        return max(node.time_limit, *limits, *(setting.time_limit or 0 for setting in self.app_settings))
+        return max(node.longest_task, *limits, *(setting.time_limit or 0 for setting in self.app_settings))
 
     def longest_hold_of(self, node: WorkerNode) -> int:
         """Return `WorkerNode.longest_hold` for the worst of this release and the recent ones."""
+        if (plain := self._node_with(AppSettings(), node)).time_limit is None:  # any release may lack a limit
+            return max(plain.longest_hold, self.longest_task_of(node))
         nodes = [node, *(self._node_with(setting, node) for setting in self.app_settings)]
         return len(node.queues) * max(node.prefetch_multiplier for node in nodes) * self.longest_task_of(node)
 

@@ -15,7 +15,7 @@ from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Di
 from clusterkit.ops.inventory.model.server_settings import UnitSettings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime.core.config.profiles import PROFILES
+from clusterkit.runtime.core.config.profiles import LONG_TASK, PROFILES
 
 Pool = Literal["prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]
 POOLS: Final[tuple[Pool, ...]] = get_args(Pool)
@@ -110,6 +110,12 @@ AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
     "solo": AutoConcurrency(per_core=0, plus=1),
 }
 
+#: Seconds for which a node without a time limit may hold a message. A policy cannot turn RabbitMQ's consumer
+#: timeout off. In milliseconds, this fits a signed 32-bit integer.
+_UNLIMITED_HOLD: Final = 21 * 86_400
+#: Seconds that a task is expected to take after its soft time limit.
+_CLEAN_UP: Final = 300
+
 #: Default `watchdog_timeout`. Where tasks share the main process, one may hold the GIL as long as on stock
 #: Celery: two of RabbitMQ's default heartbeat timeouts. The solo pool has no heartbeats, and so no limit.
 _WATCHDOG_TIMEOUTS: Final = dict.fromkeys(POOLS, 120) | {"prefork": 40, "solo": 0}
@@ -161,10 +167,10 @@ class WorkerNode(Model):
     moved to another process or node. Each process prefetches as many tasks as it can run in this time. Lower
     values spread tasks more evenly; higher values save broker round trips. Prefork only. Default: 0.1."""
 
-    time_limit: int = Field(default=3_600, ge=1)
+    time_limit: int | None = Field(default=None, ge=1)
     """Hard time limit per task, in seconds. Only prefork and gevent enforce it for every task; the other
-    pools enforce it for `async def` tasks. RabbitMQ's `consumer_timeout` is derived from this limit. Default:
-    3600 (60 with the `throughput` profile, 86400 with `long-tasks`)."""
+    pools enforce it for `async def` tasks. RabbitMQ's `consumer_timeout` is derived from this limit, and is
+    three weeks without one. Default: no limit (60 with the `throughput` profile, 86400 with `long-tasks`)."""
 
     soft_time_limit: int | None = Field(default=None, ge=1)
     """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
@@ -244,12 +250,19 @@ class WorkerNode(Model):
         return sorted({*self.devices, *(_NVIDIA_CONTROL if self.gpus else ())})
 
     @property
+    def longest_task(self) -> int:
+        """The seconds for which drains and alerts wait for a task. Without `time_limit`, it may run on."""
+        return self.time_limit or max(LONG_TASK, (self.soft_time_limit or 0) + _CLEAN_UP)
+
+    @property
     def longest_hold(self) -> int:
         """The longest time, in seconds, that the node may hold a message unacknowledged.
 
         In the worst case, a pool process prefetches `prefetch_multiplier` tasks from each queue, and runs
         them one after another for `time_limit` seconds each. The last message is held for that whole time.
         """
+        if self.time_limit is None:
+            return _UNLIMITED_HOLD
         return len(self.queues) * self.prefetch_multiplier * self.time_limit
 
     @property

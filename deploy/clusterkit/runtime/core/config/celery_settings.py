@@ -162,7 +162,7 @@ _WHOLE: Final = "it must be a positive number"
 _JSON: Final = "a message could carry code; the inventory's `serializers` allows more than JSON"
 #: Setting -> (the inventory key, why a value of the app may not become that key's default).
 MAPPED: Final = {
-    "task_time_limit": ("time_limit", "the broker's consumer timeout needs a limit"),
+    "task_time_limit": ("time_limit", _WHOLE),
     "task_soft_time_limit": ("soft_time_limit", _WHOLE),
     "worker_prefetch_multiplier": (
         "prefetch_multiplier",

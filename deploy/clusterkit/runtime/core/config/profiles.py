@@ -32,6 +32,8 @@ WAIT_VARIABLE: Final = "CLUSTERKIT_MAX_WAIT"
 HOLD_VARIABLE: Final = "CLUSTERKIT_LONGEST_HOLD"
 #: The lowest value: RabbitMQ's default timeout of 30 minutes, less the deployment's margin of 5 minutes.
 MIN_HOLD: Final = 1_500
+#: Seconds for which a drain or an alert waits for a task that has no time limit.
+LONG_TASK: Final = 3_600
 #: Default `max_wait`: the seconds of work prefetched per process, and the longest wait behind a long task.
 DEFAULT_MAX_WAIT: Final = 0.1
 #: A queue with a lower `delivery_limit` gets a fixed prefetch. Excess prefetch is requeued up to three times,
@@ -47,8 +49,8 @@ class Profile:
 
     prefetch_multiplier: int
     """Messages prefetched per slot. The inventory can override it."""
-    time_limit: int
-    """The hard time limit in seconds. The inventory can override it."""
+    time_limit: int | None
+    """The hard time limit in seconds, if any. The inventory can override it."""
     batch: int = 1
     """The most tasks sent to a prefork process at once; 1 turns batching off."""
     log_tasks: bool = True
@@ -70,9 +72,8 @@ def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
 
 PROFILES: Final[dict[Name, Profile]] = {
     # Prefetches more only while tasks are short, so that no task waits behind a long one.
-    "default": Profile(prefetch_multiplier=1, time_limit=3_600, batch=128),
+    "default": Profile(prefetch_multiplier=1, time_limit=None, batch=128),
     # Measurements: docs/howto/speed.md. The consumer timeout must cover all of a slot's prefetched tasks.
-    # 60 x 60 s equals the default's hour, so changing the profile needs no broker restart.
     "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=128, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }

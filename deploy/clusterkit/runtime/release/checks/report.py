@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 REFERENCE: Final = "docs/reference/findings.md"
 #: What is true of every app, and therefore no finding.
-GENERAL: Final = "a task can run twice, and its default time limit is one hour: docs/reference/differences.md"
+GENERAL: Final = "a task can run twice: docs/reference/differences.md"
 #: The most lines that the short form has for one finding's subjects.
 _SHORT: Final = 6
 #: Warnings that are errors if the last deployment lacked them: a new lock file must not cost the guarantees.

@@ -25,6 +25,7 @@ from clusterkit.runtime.compat.worker import green_pools
 from clusterkit.runtime.contract import hangs
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.core.asyncio import event_loop
+from clusterkit.runtime.core.config.profiles import LONG_TASK
 from clusterkit.runtime.core.store import leases
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util.watchdog import watchdog
@@ -124,8 +125,10 @@ class LoopWatch:
         if runs != self._blocking:
             self._blocking = runs
             self._blocking_since = now
-        limits = [request.time_limits[0] or request.task.time_limit or 0 for request in requests]
-        if now - self._blocking_since < max(self._consumer.controller.time_limit or math.inf, *limits):
+        of_node = self._consumer.controller.time_limit
+        limits = [each.time_limits[0] or each.task.time_limit or of_node or math.inf for each in requests]
+        # A restart interrupts the node's other tasks too, so a task's own short limit does not cause one.
+        if now - self._blocking_since < max(of_node or LONG_TASK, *limits):
             watchdog.beat_while_blocked()
 
     def _record(self, tasks: Collection[str], seconds: float) -> None:

@@ -21,6 +21,7 @@ from clusterkit.runtime.contract.counters import Report, counters
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.backoff import Backoff
+from clusterkit.runtime.core.config.profiles import LONG_TASK
 from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util import host_capacity
@@ -75,7 +76,7 @@ class Reporter:
     def _write_promptly(self) -> None:
         if isinstance(self._consumer.pool, solo.TaskPool) and self._backoff.is_over():
             running.report_solo(self._store, self._consumer.hostname)
-        periodic_runs.flush(self._store, getattr(self._consumer.controller, "time_limit", None))
+        periodic_runs.flush(self._store, getattr(self._consumer.controller, "time_limit", None) or LONG_TASK)
 
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""

@@ -43,8 +43,8 @@ service_backend: {backend}
 stop_timeout: {stop_timeout}
 queues: {{default: {{}}, cpu: {{}}, io: {{}}}}
 worker_nodes:
-  - {{name: cpu, queues: [cpu], concurrency: 1, prefetch_multiplier: {prefetch}}}
-  - {{name: {io}, queues: [cpu, io], concurrency: 1}}
+  - {{name: cpu, queues: [cpu], concurrency: 1, prefetch_multiplier: {prefetch}, time_limit: 3600}}
+  - {{name: {io}, queues: [cpu, io], concurrency: 1, time_limit: 3600}}
   - {{name: default, pool: threads, queues: [default], concurrency: 2, time_limit: {time_limit}}}
 """
 DEPLOYED: dict[str, Any] = {

@@ -185,6 +185,9 @@ def changed(node: str, pool: Any, *, slots: int = 2, prefetch: int = 1) -> tune.
 
 
 def test_describes_the_side_effects_of_proposals(inventory: Inventory) -> None:
+    inventory.nodes(
+        *(f"name: {name}, queues: [{name}], time_limit: 3600" for name in ("default", "cpu", "io"))
+    )
     cluster = inventory.load()
     assert not list(tune.effects(cluster, [changed("cpu", "prefork", slots=4)]))
     (threads,) = tune.effects(cluster, [changed("io", "threads", slots=4)])

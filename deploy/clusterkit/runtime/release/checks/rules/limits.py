@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
+from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS, LONG_TASK
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, rule
 
@@ -55,14 +55,15 @@ def soft_limit_above_hard(_: Cluster, manifest: Manifest) -> Iterator[str]:
     fix="raise the time_limit of the task or node, or lower the soft_time_limit",
 )
 def soft_limit_unreached(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """A task without a limit of its own gets that of its worker node, which is one hour by default."""
+    """A task without a limit of its own gets that of its worker node, if the node has one."""
     for node in cluster.worker_nodes:
-        if (node.soft_time_limit or 0) >= node.time_limit:
+        if (node.soft_time_limit or 0) >= (node.time_limit or math.inf):
             yield f"{node.name}: soft_time_limit is {node.soft_time_limit}, time_limit is {node.time_limit}"
     for task, soft, hard in _limits(manifest):
         if (soft or hard) and not _raises(manifest, soft, hard):
             for node in review.nodes_of(cluster, manifest, task):
-                if (warns := soft or node.soft_time_limit or 0) >= (kills := hard or node.time_limit):
+                warns, kills = soft or node.soft_time_limit or 0, hard or node.time_limit or math.inf
+                if warns >= kills:
                     yield f"{task} on node {node.name}: soft_time_limit is {warns:g}, time_limit is {kills:g}"
 
 
@@ -88,7 +89,7 @@ def pool_ignores_time_limits(cluster: Cluster, manifest: Manifest) -> Iterator[s
                     yield f"{task} on {where}: {key} is {own}"
                 elif of_app:
                     yield f"{where}: task_{key} is {of_app}"
-                elif key == "soft_time_limit" and node.soft_time_limit:  # every node has a hard limit
+                elif key == "soft_time_limit" and node.soft_time_limit:  # the inventory warns of the other
                     yield f"{where}: {key} is {node.soft_time_limit}"
 
 
@@ -106,7 +107,7 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     needed: dict[str, int] = {}
     for task, _, hard in _limits(manifest):
         for node in review.nodes_of(cluster, manifest, task):
-            covered = cluster.longest_task_of(node)
+            covered = cluster.longest_task_of(node) or LONG_TASK
             if hard > covered:
                 needed[node.name] = max(needed.get(node.name, 0), math.ceil(hard))
                 yield f"{task}: time_limit is {hard:g}, but {covered} on node {node.name}"
