@@ -182,8 +182,9 @@ def _add_tables(
     started = [(name,) for _, name in tables["releases"]]
     database.executemany("DELETE FROM releases WHERE time < 0 AND name = ?", started)
     releases = [*tables["releases"], *database.execute("SELECT time, name FROM releases")]
+    releases.sort(key=lambda row: abs(row[0]))
     database.execute("DELETE FROM releases")
-    database.executemany("INSERT INTO releases VALUES (?, ?)", sorted(releases, key=lambda row: abs(row[0])))
+    database.executemany("INSERT INTO releases VALUES (?, ?)", releases)
     database.execute("DELETE FROM gaps WHERE reason = ?", (_NOT_CONVERTED,))
     (resumed,) = database.execute("SELECT since FROM progress").fetchone()
     pause = [(until, resumed, "clusterkit was upgraded")] if until < resumed else []
