@@ -1,4 +1,4 @@
-# Runs the whole long tier on one commit, in parts of equal length by the times in tests/long-runs.md.
+# Runs the whole long tier on one commit, in parts of equal length by tests/long-minutes.json.
 # This workflow is checked with actionlint. It has not run on GitHub yet.
 name: Long tests
 
@@ -22,9 +22,9 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false, fetch-depth: 0} # the upgrade test checks out the last release
       - run: make test-long SHARD=${{ matrix.shard }}/${{ strategy.job-total }}
-      - name: Show the recorded runs
+      - name: Show the minutes that have changed
         if: always()
-        run: git diff --unified=0 tests/long-runs.md
+        run: git diff --unified=0 tests/long-minutes.json
 
   ansible:
     runs-on: ubuntu-24.04

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -47,7 +48,7 @@ CONFTEST = """
 import pytest
 from tests.support.suite import longruns, tiers
 def pytest_configure(config):
-    config.pluginmanager.register(longruns.Recorder(config.rootpath / "table.md", *{arguments}))
+    config.pluginmanager.register(longruns.Recorder(config.rootpath / "tests/table.json", *{arguments}))
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     config.stash[tiers.COLLECTED] = items.copy()
@@ -78,7 +79,7 @@ def run_long(
 
 def recorded(root: Path) -> dict[str, str]:
     """Return the name of each file -> its result on the commit `abc`."""
-    runs = longruns.read(root / "table.md").items()
+    runs = longruns.read(root / "tests/table.json").items()
     return {
         Path(file).stem.removeprefix("test_"): run.result for (_, file), run in runs if run.commit == "abc"
     }
@@ -109,9 +110,10 @@ def test_an_interrupted_run_resumes_only_on_the_same_commit(tmp_path: Path) -> N
 
 def test_shards_divide_the_files_by_their_recorded_minutes(tmp_path: Path) -> None:
     minutes = {"a": 10, "b": 30, "c": 15}
-    rows = [f"| `unit/test_{name}.py` | test-long | - | - | passed | {minutes[name]} |\n" for name in minutes]
+    table = {"test-long": {f"unit/test_{name}.py": minutes[name] for name in minutes}}
+    (tmp_path / "tests").mkdir()
     for number, expected in enumerate([{"b"}, {"a", "c"}], start=1):
-        (tmp_path / "table.md").write_text("".join(rows))
+        (tmp_path / "tests/table.json").write_text(json.dumps(table))
         assert run_long(tmp_path, dict.fromkeys(minutes, "pass"), shard=(number, 2)) == (0, expected)
 
 
@@ -121,7 +123,7 @@ def test_the_commit_under_test_changes_with_every_file_but_the_table(tmp_path: P
         for arguments in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "--message=Change"]):
             subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
 
-    table = tmp_path / "tests" / "table.md"
+    table = tmp_path / "tests" / "table.json"
     table.parent.mkdir()
     (tmp_path / "code.py").touch()
     commit_all()

@@ -1,15 +1,18 @@
-"""Maintains tests/long-runs.md, the last run of each file's long tests, and plans runs from it."""
+"""Plans the runs of the long tests, and lets an interrupted run resume.
+
+tests/long-minutes.json lists each target's files with their minutes, which include the labs and clusters that
+a file was the first to need. The results of this checkout's runs are in .cluster/.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import math
-import re
 import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,29 +20,17 @@ import pytest
 
 from tests.support.suite.tiers import COLLECTED, LONG_TARGETS, PROCESSES, select
 
-FILE: Final = Path(__file__).resolve().parents[2] / "long-runs.md"
-_HEADER: Final = """\
-# Last runs of the long tests
-
-`make test-long` and `make test-release` update a row when all their tests in the file have run, or when one
-fails; commit the result. Dates are in UTC. A `+` after a commit means uncommitted changes. The minutes
-include the labs and clusters that the file was the first to need.
-
-| File | Target | Last run | Commit | Result | Minutes |
-| --- | --- | --- | --- | --- | ---: |
-"""
-_ROW: Final = re.compile(r"^\| `(.+)` \| (.+) \| (.+) \| (.+) \| (.+) \| (.+) \|$", re.MULTILINE)
+FILE: Final = Path(__file__).resolve().parents[2] / "long-minutes.json"
 #: The minutes assumed for a file that has no recorded duration.
 _ASSUMED_MINUTES: Final = 5
 
 
 class Run(NamedTuple):
-    """A row of the table."""
+    """The last run of a target's tests in one file."""
 
-    date: str = "-"
-    commit: str = "-"
-    result: str = "no complete run"
-    minutes: str = "-"
+    commit: str = ""
+    result: str = ""
+    minutes: int | None = None
 
 
 #: (make target, path of a test file below `tests/`) -> its last run.
@@ -47,9 +38,29 @@ Runs = dict[tuple[str, str], Run]
 
 
 def read(table: Path) -> Runs:
-    """Return the rows of the table."""
-    rows = _ROW.findall(table.read_text(encoding="utf-8"))
-    return {(target, file): Run(*cells) for file, target, *cells in rows}
+    """Return the files in the ``table`` of minutes, with their results in this checkout."""
+    minutes, results = (
+        json.loads(path.read_bytes() or "{}") if path.exists() else {} for path in (table, _results(table))
+    )
+    return {
+        (target, file): Run(*results.get(target, {}).get(file, ("", "")), minutes[target][file])
+        for target in minutes
+        for file in minutes[target]
+    }
+
+
+def _results(table: Path) -> Path:
+    return table.parents[1] / ".cluster" / ".long-runs.json"
+
+
+def _write(table: Path, runs: Runs) -> None:
+    minutes, results = defaultdict(dict), defaultdict(dict)
+    for (target, file), run in sorted(runs.items()):
+        minutes[target][file] = run.minutes
+        results[target][file] = (run.commit, run.result)
+    for path, content in ((table, minutes), (_results(table), results)):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
 
 
 def commit(table: Path) -> str:
@@ -74,7 +85,7 @@ def shard(text: str) -> tuple[int, int]:
 def planned_minutes(runs: Runs, target: str, file: str) -> int:
     """Return the recorded minutes of a target's tests in a file, or else those of all its long tests."""
     recorded = (runs.get((name, file), Run()).minutes for name in (target, "test-long"))
-    return next((int(minutes) for minutes in recorded if minutes.isdecimal()), _ASSUMED_MINUTES)
+    return next(filter(None, recorded), _ASSUMED_MINUTES)
 
 
 def divide(minutes: dict[str, int], count: int) -> list[dict[str, int]]:
@@ -182,7 +193,6 @@ class Recorder:
         """Record a file with its worst outcome: a failure at once, any other after the last teardown."""
         file = _file(report.nodeid)
         key = self._target, file
-        today = f"{datetime.now(UTC):%Y-%m-%d}"
         reports = self._reports[file]
         reports.append(report)
         # Only the xdist controller gets all reports, and only its workers collect tests.
@@ -193,10 +203,10 @@ class Recorder:
             result = next(outcome for outcome in ("failed", "skipped", "passed") if outcome in outcomes)
             minutes = math.ceil(sum(report.duration for report in reports) / 60)
             with self._editing() as runs:
-                runs[key] = Run(today, self._commit, result, str(minutes))
+                runs[key] = Run(self._commit, result, minutes)
         elif report.failed:
             with self._editing() as runs:
-                runs[key] = Run(today, self._commit, "failed", runs.get(key, Run()).minutes)
+                runs[key] = Run(self._commit, "failed", runs.get(key, Run()).minutes)
 
     @contextlib.contextmanager
     def _editing(self) -> Iterator[Runs]:
@@ -204,8 +214,4 @@ class Recorder:
             fcntl.flock(lock, fcntl.LOCK_EX)  # several runs may share a checkout
             runs = read(self._table)
             yield runs
-            rows = "".join(
-                f"| `{file}` | {target} | {' | '.join(run)} |\n"
-                for (target, file), run in sorted(runs.items())
-            )
-            self._table.write_text(_HEADER + rows, encoding="utf-8")
+            _write(self._table, runs)
