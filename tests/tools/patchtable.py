@@ -15,8 +15,8 @@ library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mod
 launcher. "Producer" includes workers; "consumer" excludes
 stock workers.
 
-A script in `findings/` shows a bug without clusterkit. Raise its pinned versions: it fails once the bug is
-fixed. Delete a patch when no supported version needs it.
+A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned versions: it fails once the
+bug is fixed. Delete a patch when no supported version needs it.
 
 `make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py` and
 `tests/tools/patchtable.py`.
@@ -98,7 +98,7 @@ collections. |
 def _link(evidence: str) -> str:
     if "#" in evidence:  # GitHub redirects if the number is that of a pull request
         return f"[{evidence.partition('/')[2]}](https://github.com/{evidence.replace('#', '/issues/')})"
-    return f"`{evidence}`" if evidence.startswith("findings/") else evidence
+    return f"`{evidence}`" if evidence.startswith("tests/upstream/") else evidence
 
 
 def document() -> str:

@@ -1,8 +1,8 @@
 """Ansible callback: abort the run when a host is unreachable in a play with `any_errors_fatal`.
 
 By default, Ansible aborts only the current batch, then continues with the next batch and the next play
-(findings/ansible-goes-on-after-an-unreachable-host-despite-any-errors-fatal.sh). A rolling deployment would
-then switch the schedulers to an app version that the unreachable worker host does not have.
+(tests/upstream/ansible-goes-on-after-an-unreachable-host-despite-any-errors-fatal.sh). A rolling
+deployment would then switch the schedulers to an app version that the unreachable worker host does not have.
 """
 
 from __future__ import annotations

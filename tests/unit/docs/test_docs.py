@@ -21,8 +21,7 @@ CHANGES = ROOT / "CHANGELOG.md"
 PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
-    ROOT / "ansible/README.md",
-    ROOT / "tasks/README.md",
+    *(ROOT / folder / "README.md" for folder in ("ansible", "compose", "deploy", "tasks", "tests")),
     *sorted(DOCS.glob("**/*.md")),
 ]
 

@@ -16,7 +16,7 @@ from tests.tools import patchtable
 
 ROOT = Path(__file__).parents[3]
 RUNTIME = ROOT / "deploy" / "clusterkit" / "runtime"
-FINDINGS = {str(path.relative_to(ROOT)) for path in ROOT.glob("findings/*.sh")}
+SCRIPTS = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/upstream/*.sh")}
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def test_patch_names_a_function_and_a_test_that_exist(patch: registry.Patch, tes
 def test_patch_cites_a_report_or_a_script_or_says_why_not(patch: registry.Patch) -> None:
     assert patch.evidence
     for evidence in set(patch.evidence) - {registry.NOT_A_BUG, registry.WITHHELD}:
-        assert evidence in FINDINGS or re.fullmatch(r"[\w-]+/[\w-]+#\d+", evidence)
+        assert evidence in SCRIPTS or re.fullmatch(r"[\w-]+/[\w-]+#\d+", evidence)
 
 
 @pytest.mark.parametrize("requirement", ["no_such_module:name", "json:no_such_name", "shlex:quote(other)"])
@@ -78,15 +78,17 @@ def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]
     page = (ROOT / "docs" / "celery-extensions.md").read_text()
     assert [path for path in re.findall(r"`([\w/]+\.py)`", page) if not (RUNTIME / path).exists()] == []
     assert set(re.findall(r"`(test_\w+)`", page)) - test_names == set()
-    assert set(re.findall(r"`(findings/.+?)`", page)) - FINDINGS == set()
+    assert set(re.findall(r"`(tests/upstream/.+?)`", page)) - SCRIPTS == set()
 
 
-def test_each_finding_is_fixed_or_listed_with_its_version_and_workaround() -> None:
+def test_each_upstream_bug_is_fixed_or_listed_with_its_version_and_workaround() -> None:
     fixes = patchtable.PAGE.read_text() + (ROOT / "docs" / "celery-extensions.md").read_text()
     page = (ROOT / "docs" / "upstream-defects.md").read_text()
-    listed = re.findall(r"^\| [^|]*\d\.\d[^|]* \| [^|]+ \| [^|]+ \| `(findings/.+?)` \|$", page, re.MULTILINE)
-    assert set(listed) - FINDINGS == set()
-    unfixed = {script for script in FINDINGS if f"`{script}`" not in fixes}
+    listed = re.findall(
+        r"^\| [^|]*\d\.\d[^|]* \| [^|]+ \| [^|]+ \| `(tests/upstream/.+?)` \|$", page, re.MULTILINE
+    )
+    assert set(listed) - SCRIPTS == set()
+    unfixed = {script for script in SCRIPTS if f"`{script}`" not in fixes}
     assert unfixed - set(listed) == set(), "cite the script where it is fixed, or in docs/upstream-defects.md"
 
 
@@ -94,7 +96,7 @@ def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:
     page = (ROOT / "docs" / "celery-extensions.md").read_text()
     tables = re.findall(r"^\| (?!Call \|).+\n\| ---.+\n((?:\|.+\n)+)", page, re.MULTILINE)
     problems = [row.split("|")[1].strip() for table in tables for row in table.splitlines()]
-    evidence = r"\[([\w-]+)#(\d+)\]\(https://github\.com/[\w-]+/\1/issues/\2\)|`findings/.+?`|[†‡]"
+    evidence = r"\[([\w-]+)#(\d+)\]\(https://github\.com/[\w-]+/\1/issues/\2\)|`tests/upstream/.+?`|[†‡]"
     assert [problem for problem in problems if not re.search(evidence, problem)] == []
 
 

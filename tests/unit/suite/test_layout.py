@@ -8,8 +8,8 @@ from tests.support.harness import ROOT
 
 MAX_ENTRIES = 45
 MAX_SUPPORT_ENTRIES = 20
-#: The guides have an index, and the findings are independent scripts.
-EXEMPT = ("docs/", "findings/")
+#: The guides have an index.
+EXEMPT = "docs/"
 
 
 def test_no_folder_has_too_many_entries() -> None:

@@ -46,7 +46,7 @@ class Patch:
             requires those leading parameters.
         test: The name of the test that covers the patch.
         evidence: What shows whether the bug still exists. Each item is an upstream report
-            (``owner/repository#number``), a script (``findings/NAME.sh``), `WITHHELD` or `NOT_A_BUG`.
+            (``owner/repository#number``), a script (``tests/upstream/NAME.sh``), `WITHHELD` or `NOT_A_BUG`.
         needed: Whether the installed versions need the patch.
     """
 
@@ -85,7 +85,7 @@ PATCHES: Final = (
             "amqp:Connection.collect(self)",
         ),
         test="test_kernel_timeout_is_a_lost_connection",
-        evidence=("findings/py-amqp-takes-a-lost-peer-for-a-slow-one.sh", WITHHELD),
+        evidence=("tests/upstream/py-amqp-takes-a-lost-peer-for-a-slow-one.sh", WITHHELD),
     ),
     Patch(
         "amqp.heartbeats:patch_negotiation",
@@ -155,8 +155,8 @@ PATCHES: Final = (
         ),
         test="test_a_workflow_that_stock_celery_gets_wrong",
         evidence=(
-            "findings/celery-repeats-the-third-group-of-a-chain.sh",
-            "findings/celery-reverses-the-results-of-a-nested-group.sh",
+            "tests/upstream/celery-repeats-the-third-group-of-a-chain.sh",
+            "tests/upstream/celery-reverses-the-results-of-a-nested-group.sh",
         ),
     ),
     Patch(
@@ -190,7 +190,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=("celery.app.trace:TraceInfo.handle_ignore(self, task, req)",),
         test="test_ignore_in_the_header_fails_the_chord",
-        evidence=("findings/celery-neither-runs-nor-fails-a-chord-with-an-ignored-task.sh",),
+        evidence=("tests/upstream/celery-neither-runs-nor-fails-a-chord-with-an-ignored-task.sh",),
     ),
     Patch(
         "results.chord_cleanup:patch_chord_cleanup",
@@ -205,7 +205,7 @@ PATCHES: Final = (
             "celery.backends.redis:RedisBackend._chord_cleanup_script",
         ),
         test="test_the_next_delivery_sends_what_the_cancelled_task_did_not",
-        evidence=("findings/celery-closes-a-chord-whose-body-was-not-sent.sh",),
+        evidence=("tests/upstream/celery-closes-a-chord-whose-body-was-not-sent.sh",),
         needed=not NEEDS_BACKPORTS,
     ),
     Patch(
@@ -351,7 +351,7 @@ PATCHES: Final = (
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),
         test="test_no_greenlet_runs_between_fork_and_exec",
-        evidence=("findings/gevent-runs-greenlets-twice-when-opentelemetry-is-set-up.sh",),
+        evidence=("tests/upstream/gevent-runs-greenlets-twice-when-opentelemetry-is-set-up.sh",),
     ),
     Patch(
         "worker.async_tasks:patch_task_stack",
@@ -431,7 +431,7 @@ PATCHES: Final = (
         roles=Role.SCHEDULER | Role.WORKER,
         requires=("celery.schedules:remaining(start, ends_in, now, relative)",),
         test="test_a_daylight_saving_change_skips_and_repeats_nothing",
-        evidence=("findings/celery56-measures-an-interval-on-the-wall-clock.sh",),
+        evidence=("tests/upstream/celery56-measures-an-interval-on-the-wall-clock.sh",),
         needed=NEEDS_BACKPORTS,
     ),
 )
