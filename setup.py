@@ -1,7 +1,8 @@
 """Add the runtime library, playbooks, Compose files, pins and documentation to the wheel and the sdist.
 
 The wheel has them below `clusterkit/_kit/`, in the repository's layout, which no setting of setuptools can
-express. `clusterkit.ops.common.resources` finds them at run time. All other settings are in pyproject.toml.
+express. `clusterkit.ops.common.resources` finds them at run time. The extras come from the
+pins. All other settings are in pyproject.toml.
 """
 
 import shutil
@@ -36,6 +37,15 @@ def copy_kit(target: Path) -> None:
         shutil.copy(ROOT / name, target / name)
 
 
+def extras() -> dict[str, list[str]]:
+    """Return the extras. An installation from a Git URL has no constraints file, so `pinned` replaces one."""
+    lines = (ROOT / "requirements" / "control.txt").read_text("ascii").splitlines()
+    pins = [line.rstrip(" \\") for line in lines if "==" in line]
+    compare = [pin for pin in pins if pin.startswith(("ppft==", "psutil=="))]
+    example = [pin for pin in pins if pin.startswith("pillow==")]
+    return {"compare": compare, "pinned": [pin for pin in pins if pin not in {*compare, *example}]}
+
+
 class BuildPy(build_py):
     """Adds the kit's files to a wheel."""
 
@@ -59,4 +69,8 @@ class Sdist(sdist):
 
 # setuptools never cleans its default directory, build/, so deleted files would reappear in later wheels.
 with tempfile.TemporaryDirectory() as build:
-    setup(cmdclass={"build_py": BuildPy, "sdist": Sdist}, options={"build": {"build_base": build}})
+    setup(
+        cmdclass={"build_py": BuildPy, "sdist": Sdist},
+        extras_require=extras(),
+        options={"build": {"build_base": build}},
+    )

@@ -7,10 +7,13 @@ import shutil
 import subprocess
 import sys
 import zipfile
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pexpect
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from clusterkit.runtime import __version__
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
@@ -58,18 +61,29 @@ def wheel(dist: Path) -> Path:
 def tool(wheel: Path) -> Path:
     """The virtual environment that `uv tool install` creates."""
     folder = wheel.parents[1]
-    options = ("--python", sys.executable, "--constraints", f"{ROOT}/requirements/control.txt")
+    options = ("--python", sys.executable)
     run(
         BIN / "uv",
         "tool",
         "install",
         *options,
-        f"{wheel}[compare]",
+        f"{wheel}[pinned,compare]",
         cwd=folder,
         UV_TOOL_DIR=f"{folder}/tools",
         UV_TOOL_BIN_DIR=f"{folder}/bin",
     )
     return folder / "tools/celery-clusterkit"
+
+
+def test_the_documented_installation_gets_the_tested_version_of_every_package(tool):
+    lines = (ROOT / "requirements/control.txt").read_text().splitlines()
+    pins = [Requirement(line.rstrip(" \\")) for line in lines if "==" in line]
+    tested = {f"{pin.name}{pin.specifier}" for pin in pins if not pin.marker or pin.marker.evaluate()}
+    packages = distributions(path=[str(path) for path in tool.glob("lib/*/site-packages")])
+    installed = {f"{canonicalize_name(package.name)}=={package.version}" for package in packages}
+    assert installed - tested == {f"celery-clusterkit=={__version__}"}
+    (metadata,) = tool.glob("lib/*/site-packages/celery_clusterkit-*/METADATA")
+    assert all(f"Requires-Dist: {pin}" in metadata.read_text() for pin in installed & tested)
 
 
 def test_dist_has_checksums_of_the_sdist_and_of_each_wheel_and_sbom(dist: Path) -> None:

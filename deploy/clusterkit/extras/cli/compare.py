@@ -57,7 +57,7 @@ def compare(
     if missing := [name for name in ("ppft", "psutil") if not find_spec(name)]:
         raise PreflightError(
             f"clusterkit compare needs the optional packages {' and '.join(missing)}",
-            next_step="in a clone, run `./clusterkit compare` or `uv tool install '.[compare]'`",
+            next_step="in a clone, run `./clusterkit compare` or `uv tool install '.[pinned,compare]'`",
         )
     from clusterkit.extras.compare import report, runs, tables
 
