@@ -9,29 +9,34 @@ import stat
 import sys
 import tempfile
 import zipfile
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
+from functools import cached_property
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
-from packaging.requirements import InvalidRequirement, Requirement
+from packaging.requirements import Requirement
 
-from clusterkit.ops.build import dependencies, plain_folder, project, repository
+from clusterkit.ops.build import dependencies, plain_folder, project, repository, requirements
+from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory.loader import source_files
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from clusterkit.ops.build.requirements import Line
     from clusterkit.ops.inventory.model import AppSource
 
 _PACKAGING_ADVICE: Final = (
     "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
 )
-_IGNORED: Final = "files listed in .gitignore, .env files and Ansible inventories are not copied"
+_IGNORED: Final = (
+    "files that git ignores, env files and Ansible inventories are left out; list an ignored file that the"
+    " app needs in include_ignored"
+)
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
     r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
@@ -58,6 +63,18 @@ class App:
     """The requirements that `app_source` lists."""
     groups: tuple[str, ...] = ()
     """The dependency groups to install."""
+    selection: Selection = field(default_factory=Selection)
+    """Decides which files are private, also in sibling projects."""
+
+    @cached_property
+    def lines(self) -> dict[Path, list[Line]]:
+        """The lines of each of the `requirements`, with those of the files that it includes."""
+        return {file: requirements.read(file) for file in self.requirements}
+
+    @property
+    def lines_digest(self) -> str:
+        """A digest of the files that have the `lines`."""
+        return requirements.digest(line for lines in self.lines.values() for line in lines)
 
     @property
     def dependency_files(self) -> list[Path]:
@@ -75,6 +92,7 @@ def make(  # noqa: PLR0913
     *,
     groups: Sequence[str] = (),
     named: Sequence[str] = (),
+    selection: Selection = Selection(),  # noqa: B008 - immutable
 ) -> App:
     """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path.
 
@@ -98,41 +116,41 @@ def make(  # noqa: PLR0913
         folder = repository.fetch(source.location, target / "source")
     files = dependencies.files(folder, named, has_groups=bool(groups), optional=bool(source.requirements))
     lock = next((path for path in files if path.name in dependencies.LOCKS), None)
-    requirements = tuple(path for path in files if path != lock)
+    lists = tuple(path for path in files if path != lock)
     is_package, tools = plain_folder.is_package(folder), plain_folder.pyproject(folder).get("tool", {})
     if (lock and lock.name == "uv.lock") or (is_package and "uv" in tools and not lock):
-        requirements += (folder / "pyproject.toml",)  # for its sources and indexes
+        lists += (folder / "pyproject.toml",)  # for its sources and indexes
+    selection.check(folder)
+    private = selection.private(folder)
     if is_package:
-        wheel = build(folder, target / "wheel", python(folder))
+        wheel = build(folder, target / "wheel", python(folder), selection)
         add_scripts(wheel, folder, name)
-        remarks = _remarks(project.left_out(folder, wheel), _PACKAGING_ADVICE)
+        unpacked = project.left_out(folder, wheel, private)
+        omitted = [path for path in project.left_out(folder, wheel) if path not in unpacked]
+        remarks = _remarks(unpacked, _PACKAGING_ADVICE) + _remarks(omitted, _IGNORED)
     else:
         _check_extras(source.extras, files)
         required = dependencies.required_python(lock)
-        wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel", required)
-        remarks = _remarks(plain_folder.left_out(folder), _IGNORED)
+        wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel", required, private)
+        remarks = _remarks(plain_folder.left_out(folder, private), _IGNORED)
     default = folder / "requirements.txt"
     if not named and default not in files and (lines := _lines(default)):
         _add(wheel, f"{PROJECT_FOLDER}/{IGNORED_REQUIREMENTS}", "\n".join(lines).encode())
     _check_passwords(wheel)
     groups = dependencies.spelled(groups, folder, lock)
-    return App(wheel, source.extras, folder, requirements, lock, remarks, source.requirements, groups)
+    return App(wheel, source.extras, folder, lists, lock, remarks, source.requirements, groups, selection)
 
 
 def _lines(file: Path) -> list[str]:
     """Return the named requirements in ``file`` and in those it includes. URLs may have passwords."""
-    found, files = [], [file]
-    for path in files:  # included files are appended during the loop
-        for line in path.read_text(errors="replace").splitlines() if path.is_file() else ():
-            if include := re.match(r"\s*(?:-r|--requirement)[\s=]*(\S+)", line):
-                files += {(path.parent / include[1]).resolve()}.difference(files)
-            with contextlib.suppress(InvalidRequirement):  # a comment, an option or a bare URL
-                requirement = Requirement(re.split(r"\s#|\s--|\\$", line)[0].strip())
-                found.append(
-                    f"{requirement.name}{requirement.specifier}"
-                    + (f"; {requirement.marker}" if requirement.marker else "")
-                )
-    return found
+    lines = []
+    with contextlib.suppress(ReleaseError):  # the release does not depend on this file
+        lines = requirements.read(file) if file.is_file() else []
+    return [
+        f"{wanted.name}{wanted.specifier}" + (f"; {wanted.marker}" if wanted.marker else "")
+        for line in lines
+        if (wanted := line.requirement) and not line.is_constraint
+    ]
 
 
 def _add(wheel: Path, name: str, content: bytes) -> None:
@@ -140,18 +158,6 @@ def _add(wheel: Path, name: str, content: bytes) -> None:
     member.external_attr = (stat.S_IFREG | (0o755 if content.startswith(b"#!") else 0o644)) << 16
     with zipfile.ZipFile(wheel, "a") as archive:
         archive.writestr(member, content)
-
-
-def noting_packed(app: App, env_files: list[Path]) -> App:
-    """Return ``app`` with a remark for each of the ``env_files`` that its wheel contains."""
-    with zipfile.ZipFile(app.wheel) as archive:
-        packed = {PurePosixPath(name).name for name in archive.namelist()}
-    remarks = [
-        f"every user on the hosts can read {file.name} in the release: start its name with .env"
-        for file in env_files
-        if file.name in packed
-    ]
-    return replace(app, remarks=(*app.remarks, *remarks))
 
 
 def _check_extras(extras: str, files: Sequence[Path]) -> None:
@@ -174,54 +180,62 @@ def add_scripts(wheel: Path, folder: Path, name: str) -> None:
 
 
 def _check_passwords(wheel: Path) -> None:
-    """Reject a wheel that has a password in a package URL: every user on a host can read the wheel."""
+    """Reject a wheel that has a password in a package URL, which every host would get."""
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if _BUILD_FILES.fullmatch(name)]
         found = [name for name in names if _PASSWORD.search(_read_build_file(archive, name))]
     if found:
         raise ReleaseError(
             f"app_source: {PurePosixPath(found[0]).name} has a password in a package URL;"
-            " deploying it would let every user on the hosts read the password",
+            " deploying it would copy the password to every host",
             next_step="keep the password on this machine only: in ~/.netrc, or in an environment variable"
             " that requirements.txt references as ${NAME}",
         )
 
 
 def _read_build_file(archive: zipfile.ZipFile, name: str) -> str:
-    text = archive.read(name).decode(errors="replace")
+    # Without NULs, the search also works in UTF-16.
+    text = archive.read(name).replace(b"\0", b"").decode(errors="replace")
     return text.partition("\n\n")[0] if name.endswith("/METADATA") else text
 
 
-def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
-    """Build the project in ``folder`` with its build backend. Return the wheel or raise `ReleaseError`."""
+def build(
+    folder: Path, target: Path, python: str = sys.executable, selection: Selection | None = None
+) -> Path:
+    """Build the project in ``folder`` with its build backend. Return the wheel or raise `ReleaseError`.
+
+    With a ``selection``, the wheel has no private file. ``target`` must have no other wheel.
+    """
     backend = plain_folder.pyproject(folder).get("build-system", {}).get("build-backend", "setuptools")
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory() as temporary, contextlib.ExitStack() as checks:
         source = folder
         if backend.startswith("setuptools"):
             # Build a copy, because setuptools leaves stale files in build/. Other backends build in place,
             # where a project can find its sibling folders.
-            source = Path(temporary) / folder.name
-            project.copy(folder, source, link=_has_build_requirements(folder))  # no setup.py runs
+            source, private = Path(temporary) / folder.name, selection.private(folder) if selection else ()
+            project.copy(folder, source, private, link=_has_build_requirements(folder))  # no setup.py runs
             if (folder / ".git").exists():
                 _link_repository(folder, source)
+        elif selection:
+            checks.enter_context(selection.guarding(folder, target))
         # --quiet would hide the backend's errors. --python overrides the project's .python-version.
         command = ["uv", "build", "--wheel", "--python", python, "--out-dir", str(target)]
         if python == sys.executable and _has_build_requirements(folder):
             command.append("--no-build-isolation")
         run([*command, str(source)], f"building {folder}")
-    wheel = next(target.glob("*.whl"))
-    _check_private(folder, wheel)
+        wheel = next(target.glob("*.whl"))
+        _check_private(folder, wheel)
     return wheel
 
 
 def _link_repository(folder: Path, copy: Path) -> None:
     """Link ``copy`` to the git repository of ``folder``, because some builds read their version from git.
 
-    ``copy`` is a copy of the project without its Ansible inventories. setuptools-scm would treat the missing
-    inventories as uncommitted changes, and add the date to the version. To prevent that, ``copy`` gets its
-    own git index, in which the inventories are marked skip-worktree.
+    ``copy`` is a copy of the project without its private files. setuptools-scm would treat the missing
+    files as uncommitted changes, and add the date to the version. To prevent that, ``copy`` gets its
+    own git index, in which those files are marked skip-worktree.
     """
-    if "version" in plain_folder.pyproject(folder).get("project", {}) or not (folder / CLUSTERS).is_dir():
+    if "version" in plain_folder.pyproject(folder).get("project", {}):
         (copy / ".git").symlink_to(folder / ".git")
         return
 
@@ -235,23 +249,21 @@ def _link_repository(folder: Path, copy: Path) -> None:
         for file in (folder / own).glob(pattern):
             shutil.copy2(file, copy / ".git")
     (copy / ".git" / "modules").symlink_to(folder / own / "modules")
-    records = filter(None, git(folder, "ls-files", "-z", f"*/{project.EXPORT_RECORD}").split("\0"))
-    exports = (str(Path(record).parent) for record in records)
-    left_out = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS), *exports).split("\0"))
+    missing = git(copy, "ls-files", "-z", "--deleted").split("\0")
+    left_out = [name for name in missing if name and (folder / name).exists()]
     git(copy, "update-index", "--skip-worktree", "--", *left_out)
 
 
 def _check_private(folder: Path, wheel: Path) -> None:
     """Raise `ReleaseError` if the app's ``wheel`` includes files from a cluster's inventory or state."""
-    theirs = [str(path.relative_to(folder)).removeprefix("src/") + "/" for path in source_files(folder)]
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
-    found = [name for name in names if project.is_private(folder, name) or f"{name}/".startswith((*theirs,))]
+    found = [name for name in names if project.is_private(folder, name)]
     if found:
         raise ReleaseError(
             f"app_source: the app's wheel contains {found[0]}, a private file from a cluster's inventory"
-            " or state; deploying the wheel would let every user on the hosts read that file",
-            next_step=f"exclude {CLUSTERS}, .cluster, your own Ansible inventory and any Compose export"
+            " or state; deploying the wheel would copy that file to every host",
+            next_step=f"exclude {CLUSTERS}, .cluster and any Compose export"
             f" from the wheel in {folder / 'pyproject.toml'}",
         )
 

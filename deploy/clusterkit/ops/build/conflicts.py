@@ -34,9 +34,8 @@ _MISSING: Final = re.compile(
     rf"{_NAME} was not found in|there (?:is no version|are no versions) of {_NAME}"
     rf"|Because only {_NAME}(?![\w.-])\S* is available and (?:you require|\S+ depends on) \3[=<>!~\[]"
 )
-#: A requirement in a line of requirements.txt, a TOML list or Poetry's dependency table.
+#: A requirement in a TOML list or Poetry's dependency table.
 _REQUIREMENT: Final = re.compile(r"""(?:^|["'])\s*([A-Za-z0-9][\w.-]*)(?:\[[^\]]*\])?["'\s]*[=<>!~(]""")
-_INCLUDE: Final = re.compile(r"(?:-r|--requirement)[\s=]*(\S+)")
 
 
 def is_conflict(error: ToolError) -> bool:
@@ -75,7 +74,7 @@ def explain(
             error = following
     if name_of(app.wheel) in ignored:
         mentioned |= {"requires-python", "python"}  # the latter is Poetry's
-    places = ", ".join(_requirement_lines(app.folder, mentioned)) if app.folder else ""
+    places = ", ".join(_requirement_lines(app, app.folder, mentioned)) if app.folder else ""
     return ReleaseError(
         "\n".join([f"the app's dependencies cannot be resolved for Python {target.python}:", *problems]),
         next_step="; ".join([*dict.fromkeys(fixes), *([f"see {places}"] if places else [])]),
@@ -112,12 +111,13 @@ def _reasons(output: str) -> list[str]:
     return lines if len(lines) <= 2 * _END_LINES else [*lines[:_END_LINES], "...", *lines[-_END_LINES:]]
 
 
-def _requirement_lines(folder: Path, names: set[str]) -> Iterator[str]:
-    files = [path for path in (folder / "requirements.txt", folder / "pyproject.toml") if path.exists()]
-    for path in files:  # included files are appended during the loop
-        for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):
-            if names.intersection(map(canonicalize_name, _REQUIREMENT.findall(line))):
-                yield f"{os.path.relpath(path, folder)}:{number}: {line.strip()}"
-            include = _INCLUDE.match(line)
-            if include and (other := path.parent / include[1]).exists() and other not in files:
-                files.append(other)
+def _requirement_lines(app: App, folder: Path, names: set[str]) -> Iterator[str]:
+    for line in (line for lines in app.lines.values() for line in lines):
+        wanted = line.requirement
+        if wanted and wanted.specifier and canonicalize_name(wanted.name) in names:
+            place = line.file.rpartition("/")[2] if "://" in line.file else os.path.relpath(line.file, folder)
+            yield f"{place}:{line.number}: {line.text}"
+    for path in folder.glob("pyproject.toml"):
+        for number, text in enumerate(path.read_text("utf-8-sig").splitlines(), 1):
+            if names.intersection(map(canonicalize_name, _REQUIREMENT.findall(text))):
+                yield f"{path.name}:{number}: {text.strip()}"

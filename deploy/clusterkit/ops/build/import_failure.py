@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.build import dependencies, plain_folder
+from clusterkit.ops.build import dependencies, plain_folder, requirements
+from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.release import import_error
 
@@ -32,7 +34,15 @@ def explain(title: str, output: str, cluster: Cluster) -> ReleaseError:
     steps = _NEXT_STEP.findall(output)
     details = import_error.cause_first(_NEXT_STEP.sub("", output))
     next_step = steps[-1] if steps else _CORRECT_APP
-    if missing := re.search(r"No module named '(\w[\w.]*)'", details.strip().partition("\n")[0]):
+    cause = details.strip().partition("\n")[0]
+    # `from . import config` has other words for a missing module.
+    if cluster.app.kind == "path" and (
+        name := re.search(r"cannot import name '(\w+)' from [^']*'([\w.]+)'", cause)
+    ):
+        path = f"{name[2]}.{name[1]}".replace(".", "/")
+        if explained := _ignored_module(path, Path(cluster.app.location), Selection.of(cluster)):
+            return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
+    if missing := re.search(r"No module named '(\w[\w.]*)'", cause):
         if explained := _missing_module(missing[1], cluster):
             return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
         next_step = (
@@ -47,6 +57,8 @@ def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
     if cluster.app.kind != "path":
         return None
     folder, path = Path(cluster.app.location), module.replace(".", "/")
+    if ignored := _ignored_module(path, folder, Selection.of(cluster)):
+        return ignored
     for name in (f"{path}.py", f"{path}/", f"src/{path}.py", f"src/{path}/"):
         if any(folder.glob(f"{name}*.py" if name.endswith("/") else name)):
             settings = plain_folder.pyproject(folder)
@@ -59,7 +71,7 @@ def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
                 )
             return (
                 f"{name} is in the project, but not in the release",
-                f"{cure}. Git must not ignore it (docs/howto/bring-your-own-app.md)",
+                f"{cure} (docs/howto/bring-your-own-app.md)",
             )
     # Only an installed package lists its modules, so go by the usual names: django-debug-toolbar, PyYAML.
     names = rf"(django|flask|python|py)?{re.escape(module.replace('_', ''))}(binary|python|py)?"
@@ -73,6 +85,17 @@ def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
     return None
 
 
+def _ignored_module(path: str, folder: Path, selection: Selection) -> tuple[str, str] | None:
+    """Return the cause and the cure if git ignores the module ``path``, such as ``settings/config``."""
+    private = selection.private(folder)
+    root = plain_folder.import_root(folder, path.partition("/")[0])
+    for file in (root / f"{path}.py", root / path):
+        if file.exists() and not private.isdisjoint((file, *file.parents)):
+            name = str(file.relative_to(folder))
+            return f"git ignores {name}, so it is not in the release", selection.advice([name])
+    return None
+
+
 def _unused_requirements(folder: Path, cluster: Cluster) -> Iterator[tuple[str, str, str]]:
     """Yield each optional requirement of the project, its place, and the inventory line that installs it."""
     settings, app = plain_folder.pyproject(folder), cluster.app
@@ -82,15 +105,18 @@ def _unused_requirements(folder: Path, cluster: Cluster) -> Iterator[tuple[str, 
             yield from ((package, f"the dependency group {group}", line) for package in packages)
     location, chosen = os.path.relpath(folder, cluster.root), re.findall(r"[\w.-]+", app.extras)
     location = location if location.startswith(".") else f"./{location}"
-    for extra, requirements in settings.get("project", {}).get("optional-dependencies", {}).items():
+    for extra, packages in settings.get("project", {}).get("optional-dependencies", {}).items():
         source = [f"{location}[{','.join([*chosen, extra])}]", *app.requirements]
-        for requirement in requirements if extra not in chosen else ():
+        for requirement in packages if extra not in chosen else ():
             yield requirement, f"the extra {extra} of pyproject.toml", f"app_source: {json.dumps(source)}"
     for file in sorted([*folder.glob("*requirements*.txt"), *folder.glob("requirements/*.txt")]):
+        lines = []
+        with contextlib.suppress(ReleaseError):  # the release does not depend on this file
+            lines = requirements.read(file)
         # Without URLs, which may have passwords.
-        for requirement in re.findall(
-            r"(?m)^(\w[\w.\[\],<>=!~*-]*)\s*(?:[#\\]|$)", file.read_text("latin-1")
+        for listed in (
+            each for each in lines if each.requirement and not (each.location or each.is_constraint)
         ):
-            source = [location + app.extras, *app.requirements, requirement]
-            if requirement not in app.requirements:
-                yield requirement, str(file.relative_to(folder)), f"app_source: {json.dumps(source)}"
+            source = [location + app.extras, *app.requirements, listed.text]
+            if listed.text not in app.requirements:
+                yield listed.text, os.path.relpath(listed.file, folder), f"app_source: {json.dumps(source)}"

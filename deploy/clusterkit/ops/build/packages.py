@@ -1,7 +1,7 @@
 """Get a wheel for each of the app's resolved dependencies: from the cache, by download, or by a build.
 
-The cache key is the SHA-256 hash of the package's file on the package index (such as PyPI). Dependencies
-without a hash, such as git URLs, are fetched every time.
+The cache key is the SHA-256 hash of the package's file on the package index (such as PyPI). Other
+dependencies, such as URLs, are fetched every time by pip, which checks the hashes that the app lists.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from clusterkit.ops.common.errors import ReleaseError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from clusterkit.ops.build.hashes import Hashes, Listed
     from clusterkit.ops.build.wheels import IndexFile, Target
 
 #: Seconds after its last use until a wheel is removed from the cache: 30 days.
@@ -45,11 +46,13 @@ class CompileError(ReleaseError):
 class _Package:
     line: str
     file: IndexFile | None
+    listed: Listed
 
     @property
     def requirement(self) -> str:
         # The hash keeps pip from taking a package of the same name from another index.
-        return f"{self.line} --hash=sha256:{self.file.sha256}" if self.file else self.line
+        hashes = [f"sha256:{self.file.sha256}"] if self.file else sorted(self.listed.hashes)
+        return " ".join([self.line, *(f"--hash={digest}" for digest in hashes)])
 
 
 @dataclass(frozen=True)
@@ -65,20 +68,21 @@ class Fetcher:
     """The folder that relative paths start from."""
     report: Callable[[str], None]
 
-    def fetch(self, lines: list[str], files: Mapping[str, dict[str, Any]]) -> None:
+    def fetch(self, lines: list[str], files: Mapping[str, dict[str, Any]], hashes: Hashes) -> None:
         """Put a wheel into `folder` for each requirement in ``lines``, from the cache, the index or a build.
 
         ``files`` maps package names to their ``pylock.toml`` tables, which have the URLs and hashes.
+        Of a package that the app lists in ``hashes``, only those files are used.
 
         Raises:
             CompileError: lists every package that has no wheel and cannot be built.
-            ReleaseError: a download failed.
+            ReleaseError: a download failed, or the index lacks the listed files.
         """
         self.cache.mkdir(parents=True, exist_ok=True)
-        packages = [
-            _Package(line, wheels.best_file(files.get(line.partition("==")[0], {}), self.target))
-            for line in lines
-        ]
+        packages = []
+        for line in lines:
+            listed, offered = hashes.of(line), files.get(line.partition("==")[0], {})
+            packages.append(_Package(line, listed.choose(offered, self.target), listed))
         missing = [package for package in packages if not self._from_cache(package)]
         binary = [package for package in missing if package.file and package.file.is_wheel]
         self._download(binary)

@@ -9,18 +9,19 @@ from __future__ import annotations
 import re
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import tomli
+
 from clusterkit.ops.build import project
-from clusterkit.ops.build.tools import run
+from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.loader import source_files
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
 #: The folder's name in site-packages. It is not a valid module name, so it cannot shadow a module.
 NAME: Final = APP_FOLDER
@@ -59,7 +60,7 @@ def pyproject(folder: Path, name: str = "pyproject.toml") -> dict[str, Any]:
     """Parse the folder's TOML file ``name``; return {} if it has none. Raise `ReleaseError` if invalid."""
     path = folder / name
     try:
-        return tomllib.loads(path.read_text()) if path.exists() else {}
+        return tomli.loads(path.read_text("utf-8-sig")) if path.exists() else {}
     except ValueError as error:
         raise ReleaseError(f"app_source: {path}: invalid TOML: {error}", next_step="fix the file") from None
 
@@ -96,14 +97,22 @@ def _folders(folder: Path) -> Iterator[Path]:
 
 
 def ignored(folder: Path) -> frozenset[Path]:
-    """Return the paths in ``folder`` that git ignores, if git can list them, and those of `hosts_from`."""
+    """Return the paths in ``folder`` that git ignores, if git can list them, and those that clusters read."""
     private = frozenset(source_files(folder))
     # make may run as a user who does not own the repository, which is harmless for a listing.
-    command = ["git", "-c", "safe.directory=*", "-C", str(folder), "ls-files", "-z", "--others", "--ignored"]
+    command = ["git", "-c", "safe.directory=*", "-C", str(folder), "ls-files", "-z"]
+    action = f"listing ignored files in {folder}"
     try:
-        listed = run([*command, "--exclude-standard", "--directory"], f"listing ignored files in {folder}")
-    except ReleaseError:
+        listed = run([*command, "--others", "--ignored", "--exclude-standard", "--directory"], action)
+        tracked = run([*command, "--stage"], action) if find_upwards(folder, [".gitmodules"]) else ""
+    except ToolError:  # no repository
         return private
+    except ReleaseError:  # no git
+        if find_upwards(folder, [".git"]):
+            raise
+        return private
+    for name in re.findall(r"(?:^|\0)160000 [^\t]*\t([^\0]+)", tracked):  # git lists no files of a submodule
+        private |= ignored(folder / name) if (folder / name / ".git").exists() else frozenset()
     # git prints "./" if the whole folder is ignored, as a scratch folder may be.
     return private.union(folder / name for name in listed.split("\0") if name.strip("./"))
 
@@ -113,9 +122,9 @@ def dotenv_paths(folder: Path) -> list[Path]:
     return [*folder.glob(".env"), *folder.glob("*/.env")]
 
 
-def left_out(folder: Path) -> list[str]:
-    """Return the paths in ``folder`` that the app's wheel omits: `ignored` paths and `.env` files."""
-    paths = {*ignored(folder), *dotenv_paths(folder)}
+def left_out(folder: Path, private: Collection[Path]) -> list[str]:
+    """Return the paths in ``folder`` that the app's wheel omits: the ``private`` paths and `.env` files."""
+    paths = {*private, *dotenv_paths(folder)}
     return sorted(
         f"{path.relative_to(folder)}{'/' if path.is_dir() else ''}"
         for path in paths
@@ -127,16 +136,17 @@ def left_out(folder: Path) -> list[str]:
     )
 
 
-def wheel(folder: Path, module: str, target: Path, python: str = "") -> Path:
+def wheel(folder: Path, module: str, target: Path, python: str = "", private: Collection[Path] = ()) -> Path:
     """Pack ``folder`` as a wheel in ``target``. Once installed, the wheel makes ``module`` importable.
 
     ``python`` is a version specifier that applies in addition to the project's `requires-python`.
+    The paths ``private`` are left out.
     """
     with tempfile.TemporaryDirectory() as temporary:
         copy = Path(temporary) / "lib" / NAME
-        project.copy(folder, copy, ignored(folder), link=True)
+        project.copy(folder, copy, private, link=True)
         entry = import_root(copy, module).relative_to(copy.parent)
-        copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n")
+        copy.with_name(f"{NAME}.pth").write_text(f"{entry}\n", "utf-8")
         required = pyproject(folder).get("project", {}).get("requires-python")
         python = ",".join(filter(None, (required, python))) or ">=3"
         Path(temporary, "pyproject.toml").write_text(_PYPROJECT.format(python=python))

@@ -132,10 +132,11 @@ def hard_link(source: str | Path, target: str | Path) -> None:
         shutil.copy2(source, target)
 
 
-def left_out(project: Path, wheel: Path) -> list[str]:
+def left_out(project: Path, wheel: Path, without: Collection[Path] = ()) -> list[str]:
     """Return the paths that ``wheel`` lacks but the app may need, relative to ``project``.
 
     These are files inside the packaged folders, and top-level modules that the app imports. Folders end in /.
+    The paths ``without`` are not reported.
     """
     with zipfile.ZipFile(wheel) as archive:
         packed = {PurePosixPath(name) for name in archive.namelist() if ".dist-info/" not in name}
@@ -152,7 +153,7 @@ def left_out(project: Path, wheel: Path) -> list[str]:
     modules_here = (top for top in root.iterdir() if top.is_dir() or top.suffix == ".py")
     used = {top for top in modules_here if top.name.removesuffix(".py") in imported}
     unused = {top for top in root.iterdir() if top.name not in tops} - used
-    paths = {PurePosixPath(file.relative_to(root).as_posix()) for file in files(root, unused)}
+    paths = {PurePosixPath(file.relative_to(root).as_posix()) for file in files(root, {*unused, *without})}
     missing = {
         path
         for path in paths - packed

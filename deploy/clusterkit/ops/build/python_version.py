@@ -21,6 +21,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import app_wheel, interpreter, plain_folder, wheels
+from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common import durable
@@ -103,6 +104,7 @@ def build_app(
         builder,
         groups=cluster.dependency_groups,
         named=cluster.dependency_files,
+        selection=Selection.of(cluster),
     )
     metadata = email.message_from_string(wheels.metadata(app.wheel))
     wanted = limits(app.folder, metadata.get("Requires-Python", ""))
@@ -111,9 +113,9 @@ def build_app(
     if (folder := app.folder) and not target.takes(app.wheel):
         report(f"compiling the app for Python {target.python}")
         python = interpreter.executable(target.python)
-        app = replace(app, wheel=app_wheel.build(folder, work / "compiled", python))
+        app = replace(app, wheel=app_wheel.build(folder, work / "compiled", python, app.selection))
         app_wheel.add_scripts(app.wheel, folder, cluster.celery_app)
-    return app_wheel.noting_packed(app, [cluster.root / file for file in cluster.env_file]), wanted
+    return app, wanted
 
 
 def version_file(folder: Path) -> Path | None:
@@ -127,7 +129,7 @@ def of_version_file(folder: Path) -> str:
     Return "" if the file is missing or names no CPython version.
     """
     path = version_file(folder)
-    text = path.read_text(errors="replace") if path else ""
+    text = path.read_text("utf-8-sig", "replace") if path else ""
     match = re.search(r"^\s*(?:c?python[-@]?)?(3\.\d+)", text, re.MULTILINE)
     return f"=={match[1]}.*" if match else ""
 

@@ -29,9 +29,11 @@ from clusterkit.ops.build import (
     project,
     python_version,
     repository,
+    requirements,
     wheelhouse,
     wheels,
 )
+from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.prune import prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
@@ -84,7 +86,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     builds = cluster.state_dir / "builds"
     durable.make_directory(builds)
     fingerprint = [
-        _fingerprint(cluster.app, cluster.dependency_files),
+        _fingerprint(cluster.app, cluster.dependency_files, Selection.of(cluster)),
         cluster.celery_app,
         tree_digest(RUNTIME),
         _file_digest(lock),
@@ -179,6 +181,7 @@ def _settings(cluster: Cluster) -> dict[str, object]:
         "dependency_groups": sorted(cluster.dependency_groups),
         "dependency_files": sorted(cluster.dependency_files),
         "exclude_packages": sorted(cluster.exclude_packages),
+        "include_ignored": sorted(cluster.include_ignored),
         "working_directory": "" if cluster.working_directory == "app" else cluster.working_directory,
     }
     return {key: value for key, value in found.items() if value}
@@ -201,7 +204,8 @@ def is_outdated(cluster: Cluster, release_id: str) -> bool:
 
     A rebuild is needed if a worker pool requires a package that the release lacks, such as gevent, or if the
     release does not satisfy the `python` or `dependency_overrides` setting, or if it was built with another
-    `app_setup`, `dependency_groups`, `dependency_files`, `exclude_packages` or `working_directory`.
+    `app_setup`, `dependency_groups`, `dependency_files`, `exclude_packages`, `include_ignored` or
+    `working_directory`.
     """
     overrides = {
         canonicalize_name(override.name): override
@@ -319,7 +323,8 @@ def _release(builds: Path, release_id: str, targets: Collection[Target]) -> Rele
 
 
 def _contents(app: App) -> list[str]:
-    return [_wheel_digest(app.wheel), app.extras, *app.packages, *map(_file_digest, app.dependency_files)]
+    lists = [*map(_file_digest, app.dependency_files), app.lines_digest]
+    return [_wheel_digest(app.wheel), app.extras, *app.packages, *lists]
 
 
 def _check_source(cluster: Cluster) -> None:
@@ -363,7 +368,7 @@ def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:
         )
 
 
-def _fingerprint(source: AppSource, named: tuple[str, ...]) -> str:
+def _fingerprint(source: AppSource, named: tuple[str, ...], selection: Selection) -> str:
     if source.kind == "index":
         return ""
     if source.kind == "git":
@@ -371,14 +376,17 @@ def _fingerprint(source: AppSource, named: tuple[str, ...]) -> str:
     path = Path(source.location)
     if source.kind == "wheel":
         return _file_digest(path)
-    tree = tree_digest(path, () if plain_folder.is_package(path) else plain_folder.ignored(path))
-    # These files may be outside the folder, as in a monorepo.
-    outside = (*dependencies.files(path, named, optional=True), python_version.version_file(path))
-    return _digest([tree, *(_file_digest(file) for file in outside if file and file.exists())])
+    trees = [tree_digest(path, selection.private(path))]
+    if plain_folder.is_package(path):  # its build may also read private files
+        trees.append(tree_digest(path))
+    # These files, and those that they include, may be outside the folder, as in a monorepo.
+    lists = [file for file in dependencies.files(path, named, optional=True) if file.exists()]
+    outside = filter(None, [*lists, python_version.version_file(path)])
+    return _digest([*trees, *map(_file_digest, outside), requirements.digest(requirements.read(*lists))])
 
 
 def _digest(parts: Iterable[str]) -> str:
-    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:12]
+    return hashlib.sha256("\n".join(parts).encode(errors="surrogateescape")).hexdigest()[:12]
 
 
 def _file_digest(path: Path) -> str:

@@ -12,16 +12,17 @@ import json
 import re
 import sys
 import tempfile
-import tomllib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+import tomli
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from clusterkit.ops.build import conflicts, dependencies, plain_folder
+from clusterkit.ops.build.hashes import Hashes
 from clusterkit.ops.build.tools import ToolError, cause_of, run
 from clusterkit.ops.build.wheels import GLIBC, Target, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
@@ -82,6 +83,14 @@ def _exactly(versions: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(f"{name}=={version}" for name, version in versions.items())
 
 
+def _location(app: App) -> Path:
+    """Return the app's wheel, or its folder if a line such as ``-e .`` names it: uv allows one location."""
+    if not app.folder or name_of(app.wheel) == plain_folder.NAME:
+        return app.wheel
+    named = (line.location for lines in app.lines.values() for line in lines if line.location)
+    return app.folder if any((app.folder / path).resolve() == app.folder for path in named) else app.wheel
+
+
 class Resolver:
     """Uses uv to choose a version of every package that the app or clusterkit's runtime library needs.
 
@@ -97,6 +106,7 @@ class Resolver:
         self._own: dict[str, str] | None = None
         self._exported = dependencies.export(app, target.python, additions.excluded)
         self._locked = [(canonicalize_name(name), *rest) for name, *rest in _LOCKED.findall(self._exported)]
+        self.hashes = Hashes(app, self._exported)
 
     def resolve(self, wheels_only: Collection[str] = ()) -> list[str]:
         """Return the dependencies as lines of a requirements file, including the index options.
@@ -104,12 +114,15 @@ class Resolver:
         The packages named in ``wheels_only`` get a version that has a wheel.
 
         Raises:
-            ReleaseError: the requirements cannot be satisfied, or the index cannot be reached.
+            ReleaseError: the requirements cannot be satisfied, or the index cannot be reached or lacks the
+                files whose hashes the app lists.
         """
         kit = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
         options = tuple(f"--only-binary={package}" for package in wheels_only)
         request = _Request(kit, excluded=self._additions.excluded, options=options)
-        if not (self._exported or self._app.packages or wheels_only):
+        if self.hashes:
+            self._check_offers()
+        elif not (self._exported or self._app.packages or wheels_only):
             with contextlib.suppress(ToolError):  # the cached wheels often suffice
                 return self._compile(replace(request, options=_OFFLINE))
         try:
@@ -126,6 +139,13 @@ class Resolver:
             # uv builds a package that has no wheel, to read its requirements.
             unbuilt = re.findall(r"Failed to build `([\w.-]+==[^`]+)`", error.output)
             raise self.with_cure(explained, dict.fromkeys(unbuilt, str(error))) from None
+
+    def _check_offers(self) -> None:
+        """Refuse a replaced file before uv reads its metadata, for which it may run the file's setup.py."""
+        request = _Request(excluded=self._additions.excluded, options=("--no-deps",), only="app")
+        with contextlib.suppress(ToolError):  # the full resolution explains it
+            for name, package in self._offers(request).items():
+                self.hashes.of(f"{name}=={package.get('version', 0)}").choose(package, self.target)
 
     def _suggest_unlocking(self, request: _Request) -> None:
         """Raise `ReleaseError` if the conflict disappears when some locked versions are replaced."""
@@ -255,21 +275,12 @@ class Resolver:
             ReleaseError: the package index cannot be reached.
         """
         # The whole request again, so that each package comes from the index that the app assigns to it.
-        request = _Request(constraints=_exactly(pins(lines)), excluded=self._additions.excluded)
+        return self._offers(_Request(constraints=_exactly(pins(lines)), excluded=self._additions.excluded))
+
+    def _offers(self, request: _Request) -> dict[str, dict[str, Any]]:
         with tempfile.TemporaryDirectory() as temporary:
             text = self._run(request, Path(temporary, "pylock.toml"))
-        packages = {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
-        cached = {name_of(wheel): version_of(wheel) for wheel in self.kit.glob("*.whl")}
-        for name, version, rest in self._locked:
-            package, locked = packages.get(name, {}), set(re.findall(r"sha256:(\w+)", rest))
-            offered = set(re.findall(r"'sha256': '(\w+)'", repr(package)))
-            is_fetched = Version(package.get("version", "0")) == Version(version) != cached.get(name)
-            if is_fetched and locked and offered and locked.isdisjoint(offered):
-                raise ReleaseError(
-                    f"the index's files of {name} {version} do not have the hashes in {self._app.lock}",
-                    next_step="check which index the package should come from, or lock it again",
-                )
-        return packages
+        return {package["name"]: package for package in tomli.loads(text).get("packages", [])}
 
     def remarks(self, lines: list[str]) -> list[str]:
         """Return a warning if no package in the resolved ``lines`` matches an override."""
@@ -286,7 +297,7 @@ class Resolver:
 
     def _run(self, request: _Request, output: Path) -> str:
         def file(name: str, lines: Iterable[str]) -> str:
-            output.with_name(name).write_text("\n".join(lines))
+            output.with_name(name).write_text("\n".join(lines), "utf-8")
             return str(output.with_name(name))
 
         app, target, additions = self._app, request.target or self.target, self._additions
@@ -295,7 +306,7 @@ class Resolver:
         command = ["uv", "pip", "compile", "--quiet", "--no-header", *request.options]
         overrides = [runtime, *additions.overrides, *request.overrides]
         if request.only != "kit":
-            roots[:0] = [f"{name_of(app.wheel)}{app.extras} @ {app.wheel.as_uri()}", *app.packages]
+            roots[:0] = [f"{name_of(app.wheel)}{app.extras} @ {_location(app).as_uri()}", *app.packages]
             locked = _LOCKED.sub(r"\1\3", self._exported) if request.unlocked else self._exported
             command += [file("locked.txt", [locked])] if app.lock else []
             command += map(str, app.requirements)
@@ -303,7 +314,7 @@ class Resolver:
             commits = re.findall(r"^(([\w.-]+)\S* ?@ ?git\+.*)", self._exported, re.MULTILINE)
             overrides += [line for line, name in commits if canonicalize_name(name) not in self._overridden]
             if app.lock and app.lock.name != "uv.lock":
-                # The export does not say which index has a package. `files` compares the hashes instead.
+                # The export does not say which index has a package. Its hashes decide instead.
                 command += ["--index-strategy=unsafe-first-match"] if app.lock.exists() else []
             else:
                 command += [f"--group={group}" for group in app.groups]
@@ -319,4 +330,4 @@ class Resolver:
         command += ["--excludes", file("excludes.txt", request.excluded)]
         command += ["--output-file", str(output), file("roots.in", roots)]
         run(command, f"resolving the app's dependencies for Python {target.python}", folder=app.folder)
-        return output.read_text()
+        return output.read_text("utf-8")

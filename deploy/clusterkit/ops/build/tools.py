@@ -23,6 +23,8 @@ _NETWORK: Final = re.compile(
     r"|after connection broken by|Max retries exceeded|HTTP error \d{3}|Read timed out"
     r"|Could not resolve host|Failed to connect to|valid authentication credentials"
 )
+#: pip's words for a file with another hash than its requirement has.
+_WRONG_HASH: Final = "DO NOT MATCH THE HASHES"
 #: An error of gcc or clang. A build may print many more lines after it.
 _COMPILER_ERROR: Final = re.compile(r"^ *\S+:\d+: (fatal )?error: .*", re.MULTILINE)
 #: uv's words for a failure in a package's own build.
@@ -60,7 +62,7 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
 
     Raises:
         ToolError: the command failed. The message has ``action`` and the last lines of the output.
-        ReleaseError: the command is not installed, timed out, or could not reach a server.
+        ReleaseError: the command is not installed, timed out, could not reach a server, or got a wrong file.
     """
     # Prefer the virtual environment's tools. In a checkout, uv also keeps its cache and locks there.
     tool = Path(sys.executable).parent / command[0]
@@ -74,7 +76,8 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
             [str(tool) if tool.exists() else command[0], *command[1:]],
             check=False,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="surrogateescape",
             timeout=_TIMEOUT,
             cwd=folder,
             env={**environment, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_WRAP": "1", "NO_COLOR": "1"},
@@ -97,5 +100,10 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
             f"{action} failed with a network error:\n{tail}",
             next_step="check this machine's access to that server (DNS, HTTPS_PROXY, SSL_CERT_FILE, the login"
             " in ~/.netrc), then run the command again",
+        )
+    if _WRONG_HASH in output:
+        raise ReleaseError(
+            f"{action} failed, because a file does not have the listed hash:\n{tail}",
+            next_step="check which index the package should come from, or lock it again",
         )
     raise ToolError(f"{action} failed:\n{tail}", output)

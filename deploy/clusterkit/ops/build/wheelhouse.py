@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import re
 import tarfile
 import tempfile
-import tomllib
 import zipfile
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import helpers
+from clusterkit.ops.build import dependencies, helpers, plain_folder
 from clusterkit.ops.build.app_wheel import build
 from clusterkit.ops.build.packages import CompileError, Fetcher
 from clusterkit.ops.build.resolver import Resolver, pins
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 #: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
-#: A reference to another file in a ``requirements.txt``.
-_INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
 _ADDED: Final = "added.txt"
 _SETTINGS_WHEEL: Final = f"{SETTINGS_PACKAGE}-0-py3-none-any.whl"
 _SETTINGS_FOLDER: Final = f"{SETTINGS_PACKAGE}-0.dist-info"
@@ -104,7 +102,7 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
         place = Path(app.folder or "/", unquote(match["path"])).resolve() if match else None
         if place and place.is_dir():
             siblings.add(place)
-        elif line in kit:
+        elif line in kit and resolver.hashes.of(line).allows(_sha256(kit[line])):
             present.append(kit[line])
         elif line and line not in options:
             missing.append(line)
@@ -112,10 +110,14 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
         folder = Path(temporary)
         for sibling in siblings:
             inputs.report(f"building {sibling}")
-            build(sibling, folder, resolver.target.builder())
+            selection = app.selection.starting_at(app.folder)
+            wheel = build(sibling, folder / "sibling", resolver.target.builder(), selection)
+            wheel.rename(folder / wheel.name)
         if missing:
             fetcher = Fetcher(folder, inputs.cache, resolver.target, options, app.folder, inputs.report)
-            fetcher.fetch(missing, resolver.files(lines))
+            fetcher.fetch(missing, resolver.files(lines), resolver.hashes)
+        files = [*present, *folder.glob("*.whl")]
+        resolver.hashes.check_unlisted(missing, _added_requirements(inputs), files, resolver.target)
         if inputs.settings:
             _record_settings(inputs.settings, folder)
         inputs.report("packing the release")
@@ -124,6 +126,23 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
                 tar.add(wheel, arcname=wheel.name)
             _add_app(tar, app, resolver.added(lines))
     return Resolved(frozenset(siblings), len(pins(missing)) == len(missing), tuple(resolver.remarks(lines)))
+
+
+def _added_requirements(inputs: Inputs) -> list[str]:
+    """Return the requirements that clusterkit and the inventory add to the app's list of dependencies."""
+    app, additions = inputs.app, inputs.additions
+    groups = dependencies.groups(app.folder) if app.folder and not app.lock else {}
+    return [
+        f"{name_of(inputs.runtime)}{additions.runtime_extras}",
+        *additions.packages,
+        *additions.overrides,
+        *app.packages,
+        *(package for group in app.groups for package in groups.get(group, ())),
+    ]
+
+
+def _sha256(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
 def _record_settings(settings: Mapping[str, object], folder: Path) -> None:
@@ -216,19 +235,16 @@ def requirements(app: App) -> str:
     name = name_of(app.wheel)
     parts: list[object] = [name, app.extras, app.packages]
     parts += [line for line in metadata(app.wheel).splitlines() if line.startswith("Requires-")]
-    files = [*app.dependency_files, *([app.folder / "uv.toml"] if app.folder else [])]
-    for path in files:  # included files are appended during the loop
-        text = path.read_text(errors="replace") if path.is_file() else ""
+    parts.append(app.lines_digest)
+    for path in [*app.dependency_files, *(app.folder.glob("uv.toml") if app.folder else ())]:
         if path.name in {"uv.lock", "pyproject.toml"}:
-            content = tomllib.loads(text)
+            content = plain_folder.pyproject(path.parent, path.name)
             for package in [content.get("project", {}), *content.get("package", [])]:
                 if package is content.get("project") or canonicalize_name(package.get("name", "")) == name:
                     package.pop("version", None)
             parts.append(content)
         else:
-            parts.append(text)
-            included = {(path.parent / other).resolve() for other in _INCLUDE.findall(text)}
-            files += sorted(included.difference(files))
+            parts.append(path.read_bytes())
     return repr(parts)
 
 

@@ -11,7 +11,6 @@ import shutil
 import ssl
 import sys
 import tempfile
-import tomllib
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
 
+import tomli
 from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags
 from packaging.utils import canonicalize_name, parse_wheel_filename
@@ -31,7 +31,7 @@ from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from packaging.tags import Tag
     from packaging.version import Version
@@ -177,16 +177,20 @@ def _tags(target: Target) -> list[Tag]:
     return [*cpython_tags(target.version, platforms=target.platforms), *generic]
 
 
-def best_file(package: dict[str, Any], target: Target) -> IndexFile | None:
-    """Return the best wheel for ``target`` in a ``pylock.toml`` table, or else the source distribution.
-
-    Return None if the table has neither, or if the index gives no SHA-256 hash.
-    """
-    files = [
+def index_files(package: Mapping[str, Any]) -> list[IndexFile]:
+    """Return the files in a ``pylock.toml`` table. Their hash is "" if the index gives no SHA-256 hash."""
+    return [
         IndexFile(artifact["url"], artifact.get("hashes", {}).get("sha256", ""))
         for artifact in (*package.get("wheels", ()), package.get("sdist", {}))
         if "url" in artifact
     ]
+
+
+def best_file(files: list[IndexFile], target: Target) -> IndexFile | None:
+    """Return the best wheel for ``target`` among ``files``, or else the source distribution.
+
+    Return None if there is neither, or if that file has no SHA-256 hash.
+    """
     offers = {tag: file for file in files if file.is_wheel for tag in parse_wheel_filename(file.name)[3]}
     sdist = next((file for file in files if not file.is_wheel), None)
     best = next((offers[tag] for tag in _tags(target) if tag in offers), sdist)
@@ -236,10 +240,10 @@ def _download_in_parallel(pins: list[str], folder: Path, target: Target) -> list
     command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
     try:
         with requirements_file([pin.split()[0] for pin in pins]) as name:
-            packages = tomllib.loads(run([*command, name], "")).get("packages", [])
+            packages = tomli.loads(run([*command, name], "")).get("packages", [])
     except ReleaseError:
         return pins
-    files = {package["name"]: best_file(package, target) for package in packages}
+    files = {package["name"]: best_file(index_files(package), target) for package in packages}
     _tls()  # once, not in each thread
 
     def download(pin: str) -> bool:
@@ -290,7 +294,7 @@ def requirements_file(lines: list[str]) -> Iterator[str]:
 
     The lines may contain package index passwords, which other users could read on a command line.
     """
-    with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt") as file:
         file.write("\n".join(lines))
         file.flush()
         yield file.name

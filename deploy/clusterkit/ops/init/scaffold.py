@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import tomllib
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import jinja2
+import tomli
 import yaml
 
 from clusterkit.ops.build import dependencies, plain_folder
@@ -253,7 +253,7 @@ def _port_base(root: Path, taken: int = 0) -> int:
 
 
 def _ignore_lines(file: Path) -> str:
-    present = file.read_text(errors="replace").splitlines() if file.exists() else []
+    present = file.read_text("utf-8-sig", "replace").splitlines() if file.exists() else []
     missing = [line for line in _IGNORED if line not in present]
     return "\n".join(["# clusterkit: local state and unencrypted secrets", *missing, ""]) if missing else ""
 
@@ -295,8 +295,8 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
     )
     # The setting would turn a plain folder into a package, and a table cannot be defined twice.
     if plain_folder.is_package(root):
-        with suppress(tomllib.TOMLDecodeError):
-            tomllib.loads(f"{file.read_text(encoding='utf-8')}\n{setting}")
+        with suppress(tomli.TOMLDecodeError):
+            tomli.loads(f"{file.read_text(encoding='utf-8-sig')}\n{setting}")
             return {file: f"# Otherwise setuptools would take deploy/ for a package.\n{setting}\n"}
     warnings.append(
         f"`pip install .` would take deploy/ for a package. If you use it, add to {file}:\n{setting}"
@@ -316,7 +316,7 @@ def _discovers_packages(root: Path) -> bool:
         and not {"packages", "py-modules", "package-dir"} & {*settings.get("tool", {}).get("setuptools", {})}
         and not (root / "src").is_dir()
         and not any(
-            word in file.read_text(errors="replace")
+            word in file.read_text("utf-8-sig", "replace")
             for file in filter(Path.is_file, (root / "setup.py", root / "setup.cfg"))
             for word in ("packages", "py_modules")
         )

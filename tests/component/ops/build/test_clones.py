@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.build import plain_folder, project, release
+from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.app import app_source
 from tests.component.ops.build.test_release import build
@@ -124,9 +125,9 @@ def test_the_inventory_in_any_clusters_hosts_from_stays_out_of_the_release(
         packed = {name.partition(f"/{plain_folder.NAME}/")[2] for name in wheel.namelist() if name[-1] != "/"}
     assert packed == {"", "pyproject.toml", "plain/__init__.py", *kept}
     assert "infra/" in app.remarks[0]
-    before = release._fingerprint(app_source("app", tmp_path), ())
+    before = release._fingerprint(app_source("app", tmp_path), (), Selection())
     write(folder, **dict.fromkeys(TEAM, "edited"))
-    assert release._fingerprint(app_source("app", tmp_path), ()) == before
+    assert release._fingerprint(app_source("app", tmp_path), (), Selection()) == before
 
 
 def test_refuses_a_wheel_that_contains_the_inventory_in_hosts_from(tmp_path: Path) -> None:

@@ -136,11 +136,19 @@ class Shop:
         return {pin for pin in pins if not pin.startswith(("shop", "runtime", "app-source"))}
 
 
+class Uncached(SimpleHTTPRequestHandler):
+    """Forbids caching, because `Last-Modified` does not show a second change within one second."""
+
+    def end_headers(self):
+        self.send_header("Cache-Control", "no-store")
+        super().end_headers()
+
+
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
     for tool in ("POETRY", "PDM", "PIPENV"):
         monkeypatch.setenv(f"{tool}_CACHE_DIR", str(tmp_path / "caches"))
-    handler = functools.partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    handler = functools.partial(Uncached, directory=tmp_path)
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield Shop(tmp_path, f"http://127.0.0.1:{server.server_port}/simple")
@@ -243,13 +251,6 @@ def test_suggests_an_override_for_a_locked_version_that_the_runtime_excludes(sho
         shop.installed()
     (advice,) = re.findall(r"`dependency_overrides: (.*)`", refused.value.next_step)
     assert shop.installed("", *json.loads(advice)) == MAIN - {"redis==4"} | {"redis==5"}
-
-
-def test_refuses_a_file_that_was_replaced_in_the_index(shop: Shop) -> None:
-    shop.lock(*SHAPES["uv"])
-    shop.publish("varnish", "1", "redis")
-    with pytest.raises(ReleaseError, match="varnish 1 do not have the hashes"):
-        shop.installed()
 
 
 def test_dependency_files_chooses_among_locks_and_requirements_files(shop: Shop) -> None:

@@ -46,6 +46,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         dependency_files=(),
         exclude_packages=(),
         env_file=(),
+        include_ignored=(),
         command=lambda words: f"clusterkit {words}",
     )
 

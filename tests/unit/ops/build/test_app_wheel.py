@@ -110,7 +110,7 @@ def test_a_package_brings_its_manage_py(tmp_path: Path) -> None:
 def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
     tmp_path: Path, project: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    base = "-r ../requirements.txt\ncelery>=5 # met\nredis==1.0 \\\n --hash=sha256:0\n"
+    base = "celery>=5 # met\nredis==1.0 \\\n --hash=sha256:0\n"
     base += "Left_Out\nold; os_name=='nt'"
     files = {
         "requirements.txt": "-r lists/base.txt\nown @ git+ssh://git@example.org/own",
@@ -125,7 +125,7 @@ def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
     (rule,) = (rule for rule in rules.every() if rule.id == "ignored-requirements")
     found = rule.apply(SimpleNamespace(exclude_packages=["left-out"]), manifest)
     assert found
-    assert found.subjects == ("own is not installed", f"redis is {redis.__version__}, not ==1.0")
+    assert found.subjects == (f"redis is {redis.__version__}, not ==1.0", "own is not installed")
 
 
 def test_packs_an_app_module_that_is_beside_its_package(tmp_path: Path) -> None:

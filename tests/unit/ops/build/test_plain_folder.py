@@ -11,6 +11,7 @@ import pytest
 
 from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.common.errors import ReleaseError
+from tests.unit.ops.build.test_app_wheel import git
 
 POETRY = '[build-system]\nbuild-backend = "poetry.core.masonry.api"\n[tool.poetry]\n'
 #: A typical Django project, including files that must not be deployed.
@@ -43,7 +44,8 @@ def project(tmp_path: Path) -> Path:
 
 def test_modules_are_importable_and_find_their_files(project: Path, tmp_path: Path) -> None:
     subprocess.run(["git", "init", "-q", project], check=True)
-    wheel = plain_folder.wheel(project, "mysite", tmp_path / "wheel")
+    private = plain_folder.ignored(project)
+    wheel = plain_folder.wheel(project, "mysite", tmp_path / "wheel", private=private)
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
     site = next(tmp_path.glob("*.data")) / "purelib"
@@ -54,7 +56,7 @@ def test_modules_are_importable_and_find_their_files(project: Path, tmp_path: Pa
     }
     code = f"import site; site.addsitedir('{site}'); from mysite.settings import *; print(HELLO.read_text())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "Hello\n"
-    assert plain_folder.left_out(project) == ["backend/.env", "backend/db.sqlite3", "backend/media/"]
+    assert plain_folder.left_out(project, private) == ["backend/.env", "backend/db.sqlite3", "backend/media/"]
 
 
 def test_deploys_a_folder_that_git_ignores_entirely(project: Path) -> None:
@@ -102,3 +104,12 @@ def test_suggests_a_fix_for_a_folder_without_requirements(tmp_path: Path, file: 
     with pytest.raises(ReleaseError, match=r"has no requirements\.txt, Pipfile or") as refused:
         dependencies.files(tmp_path / "store")
     assert advice in refused.value.next_step
+
+
+def test_lists_what_a_submodule_ignores(project):
+    (project / "backend/.gitignore").write_text("db.sqlite3")
+    for command in ("init", "add manage.py", "commit -m first"):
+        git(project / "backend", *command.split())
+    git(project, "init")
+    git(project, "submodule", "add", "./backend", "backend")
+    assert plain_folder.ignored(project) == {project / "backend/db.sqlite3"}

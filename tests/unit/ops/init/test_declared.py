@@ -371,7 +371,7 @@ def test_takes_the_grace_period_and_names_the_other_keys(tmp_path: Path) -> None
     ]
 
 
-@pytest.mark.parametrize(("period", "seconds"), [("3s", None), ("2m", 120)])
+@pytest.mark.parametrize(("period", "seconds"), [("3s", None), ("2m", 120), ("1.5h", 5400), ("2m500ms", 121)])
 def test_a_grace_period_shortens_no_stop_timeout(tmp_path: Path, period: str, seconds: int | None) -> None:
     scaffold.init(project(tmp_path, f"a: {{command: celery -A shop worker, stop_grace_period: {period}}}"))
     assert loader.load("local", tmp_path).stop_timeout == seconds

@@ -55,7 +55,7 @@ def read(file: Path, context: Path, target: str, arguments: dict[str, str]) -> I
     """Return the stage ``target`` of ``file``, or its last. Raise `OSError` if the file cannot be read."""
     stages: dict[str, Image] = {}
     image = Image()
-    for _, line in shell.lines(file.read_text(errors="replace")):
+    for _, line in shell.lines(file.read_text("utf-8-sig", "replace")):
         instruction, _, text = line.strip().replace("\t", " ").partition(" ")
         with contextlib.suppress(ValueError, TypeError):
             text = shlex.join(json.loads(text)) if text.lstrip().startswith("[") else text

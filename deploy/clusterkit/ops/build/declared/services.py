@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+import durationpy
 
 from clusterkit.ops.build import plain_folder
 from clusterkit.ops.build.declared import compose_file, dockerfile, search, shell
@@ -129,7 +132,7 @@ class Project:
         return file.is_relative_to(self.root.resolve()) and not is_private
 
     def _procfile(self, file: Path) -> Iterator[Service]:
-        for number, line in shell.lines(file.read_text(errors="replace")):
+        for number, line in shell.lines(file.read_text("utf-8-sig", "replace")):
             name, _, command = line.partition(":")
             service = Service(name.strip(), self.root, dockerfile.Image(files=[("/", self.root)]))
             if (self.root / ".env").is_file():  # as `heroku local` and foreman do
@@ -253,7 +256,7 @@ class Project:
             file = service.image.source_of(word)
             if not file or file.suffix not in {"", ".sh", ".bash"} or not os.access(file, os.R_OK):
                 return None
-            return self._name(file), file.read_text(errors="replace")
+            return self._name(file), file.read_text("utf-8-sig", "replace")
 
         scanner = shell.Scanner(
             {name: variable.value for name, variable in service.variables.items()}, script
@@ -288,10 +291,11 @@ def _may_hold_data(source: str, path: Path, context: Path) -> bool:
 
 
 def _seconds(duration: str) -> int:
-    """Convert a Compose duration such as `1m30s`. Return 0 unless it has whole hours, minutes and seconds."""
-    match = re.fullmatch(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?", duration)
-    hours, minutes, seconds = map(int, match.groups("0")) if match else (0, 0, 0)
-    return hours * 3600 + minutes * 60 + seconds
+    """Convert a Compose duration such as `1m30s`, rounding up. Return 0 if it is invalid or negative."""
+    try:
+        return max(0, math.ceil(durationpy.from_str(duration).total_seconds()))
+    except ValueError:
+        return 0
 
 
 def _is_free_of(text: str, values: Iterable[str]) -> bool:
