@@ -13,9 +13,11 @@ tar file, `upload`. `inline` is such a file in Base64, which saves a small app t
 
 Options:
     archive: A new file name triggers a reinstallation.
-    cluster_file: The content of the cluster file for the import. It is written world-readable.
+    cluster_file: The content of the cluster file for the import. All `readers` can read it.
     app_environment: The app's variables, packed for `clusterkit.runtime.release.environment`.
     bytecode_cache: A directory that keeps the dependencies' bytecode beyond the life of `directory`.
+    user: The user who imports the app. By default the module's own, and no other user can enter `directory`.
+    readers: The users who may enter `directory` besides `user` and root. Missing users are created.
     keep: The number of releases to keep. The current release and those with processes are always kept.
     helpers: The environment for Flower and the exporter, relative to `directory`. If set, it is installed
         and linked as `helpers`.
@@ -46,6 +48,7 @@ from typing import Any, NamedTuple
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_durable import flush, flush_tree, make_directory
 from ansible.module_utils.clusterkit_files import read, replace
+from ansible.module_utils.clusterkit_users import is_restricted, make_users, restrict
 from ansible.module_utils.clusterkit_venv import HOST_PYTHON, Python, Venv, run
 
 DOCUMENTATION = """
@@ -91,7 +94,15 @@ class Release:
         # specific to a Python version, so that a Python upgrade also triggers a reinstallation.
         self.manifest = self._path / f"{Path(options['archive']).stem}.json"
         self._inputs = self._path / "import.sha256"
+        self.readers: list[str] = [options["user"], *options["readers"]] if options["user"] else []
         self.changed = False
+
+    def restrict(self) -> None:
+        """Keep other users out of all releases, including those that are already installed."""
+        if not is_restricted(self._releases, self.readers):
+            make_directory(self._releases)
+            restrict(self._releases, self.readers)
+            self.changed = True
 
     def install(self) -> list[str]:
         """Install the parts of the release that the host lacks, or return the files that must be uploaded."""
@@ -129,7 +140,11 @@ class Release:
     def preview(self) -> dict[str, Any]:
         """Return the module's result for check mode."""
         parts, imported = self._missing_parts(), self.is_imported()
-        result: dict[str, Any] = {"changed": bool(parts) or not imported, "current": self.is_current()}
+        is_open = not is_restricted(self._releases, self.readers)
+        result: dict[str, Any] = {
+            "changed": bool(parts) or not imported or is_open,
+            "current": self.is_current(),
+        }
         if imported:
             result["manifest"] = json.loads(self.manifest.read_bytes())
         return result
@@ -317,6 +332,7 @@ def _remove_unused(directories: list[Path]) -> None:
 
 
 def _apply(release: Release) -> dict[str, Any]:
+    release.restrict()
     if missing := release.install():
         return {"changed": False, "missing": missing}
     changed = not release.is_imported()
@@ -341,6 +357,7 @@ def main() -> None:
             "cluster_file": {"type": "str", "required": True},
             "app_environment": {"type": "str", "default": "", "no_log": True},
             "user": {"type": "str", "default": ""},
+            "readers": {"type": "list", "elements": "str", "default": []},
             "keep": {"type": "int", "default": 5},
             "helpers": {"type": "str", "default": ""},
             "bytecode_cache": {"type": "str", "default": ""},
@@ -353,9 +370,10 @@ def main() -> None:
         },
         supports_check_mode=True,
     )
-    umask = os.umask(0o022)  # all service users must be able to read the release
+    umask = os.umask(0o022)  # the `readers` have no group in common
     try:
         release = Release(module.params)
+        make_users(module, release.readers)
         result = release.preview() if module.check_mode else _apply(release)
     except subprocess.CalledProcessError as error:
         stderr = error.stderr.decode(errors="replace")

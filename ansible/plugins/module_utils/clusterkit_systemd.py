@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-import grp
 import os
-import pwd
 import re
 import shutil
 import subprocess
@@ -31,9 +29,10 @@ from ansible.module_utils.clusterkit_services import (
 )
 from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, RETIRED
 from ansible.module_utils.clusterkit_units import MARK, unit_name
+from ansible.module_utils.clusterkit_users import make_users
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from ansible.module_utils.basic import AnsibleModule
 
@@ -192,7 +191,7 @@ class Systemd:
         }
         # The default owner is needed only if there is something to own.
         owner = {self._options["user"]} if self._options["directories"] or self._options["files"] else set()
-        made = self._make_users(({service["user"] for service in services} | owner) - {""})
+        made = make_users(self._module, ({service["user"] for service in services} | owner) - {""})
         own = [(self.home, "0755"), (units.ENVIRONMENTS, "0700")]
         self.files.write_all(
             [
@@ -211,18 +210,6 @@ class Systemd:
         self._write({units.environment_path(name): text for name, text in environments.items()}, "0600")
         self._write(listings, "0600")
         return made or enabled
-
-    def _make_users(self, wanted: set[str]) -> bool:
-        missing = [user for user in sorted(wanted) if not _exists(pwd.getpwnam, user)]
-        for user in missing if not self._module.check_mode else ():
-            group = ["--gid", user] if _exists(grp.getgrnam, user) else ["--user-group"]
-            command = ["useradd", "--system", "--no-create-home", "--home-dir", "/nonexistent"]
-            command += ["--shell", "/usr/sbin/nologin", "--comment", "clusterkit", *group, user]
-            code, out, err = self._module.run_command(command)
-            if code:
-                raise ServiceManagerError(f"cannot create the user {user}: {(err or out).strip()}")
-            flush("/etc")  # useradd flushes its new files, but not their renaming
-        return bool(missing)
 
     def _write_units(self, texts: Mapping[str, str]) -> bool:
         changed = {name: text for name, text in texts.items() if read(units.UNITS / name) != text.encode()}
@@ -358,14 +345,6 @@ class Systemd:
             for path in (units.ENVIRONMENTS, units.RECORDS, *journals):
                 shutil.rmtree(path, ignore_errors=True)
         return existed
-
-
-def _exists(find: Callable[[str], object], name: str) -> bool:
-    try:
-        find(name)
-    except KeyError:
-        return False
-    return True
 
 
 def _mark(names: Iterable[str], word: str) -> None:

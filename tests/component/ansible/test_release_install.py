@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import platform
 import subprocess
 import sys
 import tarfile
+import tempfile
 import zipfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -63,13 +65,15 @@ class Host:
     is_monitor: bool = True
     #: The archive of an interpreter to ship.
     python: Path | None = None
+    #: Further options of the module.
+    options: dict[str, Any] = field(default_factory=dict)
 
     def run(self, name: str, more: dict[str, str] | None = None, **modules: str) -> dict[str, Any]:
         """Install a release whose app prints ``name``, with ``more`` files and dependencies ``modules``."""
         folder = self.releases.parent / "builds" / name
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "app.txt").write_text(wheel(folder, "app", name, more).name)
-        wheel(folder, "runtime", "", {"clusterkit/runtime/_deploy/manifest.py": MANIFEST})
+        wheel(folder, "runtime", "", {"clusterkit/runtime/release/manifest.py": MANIFEST})
         for module, text in modules.items():
             wheel(folder, module, text)
         for module, text in self.helpers.items():
@@ -82,7 +86,7 @@ class Host:
             if self.python:
                 tar.add(self.python, f"python/{self.python.name}")
         options = {"directory": str(self.releases), "id": name, "archive": str(archive), "keep": 2}
-        options |= {"app": "app", "cluster_file": "{}", **describe(archive)}
+        options |= {"app": "app", "cluster_file": "{}", **describe(archive), **self.options}
         options["bytecode_cache"] = str(self.releases.parent / "bytecode")
         options["helpers"] = helpers_of(archive) if self.is_monitor and self.helpers else ""
         result = self.call("release_install", **options)
@@ -336,3 +340,33 @@ def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release
     assert evaluate(two, "platform.python_version()") == shipped.version, "kept for a rollback"
     host.install("four", library="same")
     assert not list(host.releases.glob("pythons/*"))
+
+
+@pytest.mark.skipif(os.geteuid(), reason="needs root")
+def test_only_the_services_users_can_read_a_release_and_running_ones_keep_their_access(call):
+    def output(release, user):
+        command = ["sh", "-c", f"{release}/venv/bin/app 2>&1"]
+        return subprocess.run(
+            command, user=user, group=65534, extra_groups=[], capture_output=True, check=False
+        )
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as top:
+        Path(top).chmod(0o755)
+        host = Host(Path(top, "releases"), call)
+        old = host.install("old")
+        assert output(old, "daemon").returncode, "a local cluster's releases are the operator's alone"
+        host.releases.chmod(0o755)
+        assert output(old, "nobody").stdout == b"old\n"
+        waiting = ["sh", "-c", f"read line; {old}/venv/bin/app"]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(waiting, user="daemon", group=65534, extra_groups=[], **pipes) as service:
+            host.options = {"user": "bin", "readers": ["daemon"], "bytecode_cache": ""}
+            new = host.install("new")
+            assert service.communicate(b"\n")[0] == b"old\n"
+        for release in (old, new):
+            assert output(release, "daemon").stdout == f"{release.name}\n".encode()
+            assert b"Permission denied" in output(release, "nobody").stdout
+        assert not host.run("new")["changed"]
+        host.releases.chmod(0o755)
+        assert host.run("new")["changed"]
+        assert output(new, "nobody").returncode

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ansible.module_utils import clusterkit_files, clusterkit_systemd, clusterkit_units
+from ansible.module_utils import clusterkit_files, clusterkit_systemd, clusterkit_units, clusterkit_users
 
 Call = Callable[..., dict[str, Any]]
 
@@ -137,7 +137,7 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Systemd:
     (tmp_path / "units").mkdir()
     monkeypatch.setattr(clusterkit_systemd, "subprocess", SimpleNamespace(run=fake.run, DEVNULL=-3))
     monkeypatch.setattr(clusterkit_systemd, "_POLL", 0)
-    monkeypatch.setattr(clusterkit_systemd, "pwd", accounts)
+    monkeypatch.setattr(clusterkit_users, "pwd", accounts)
     monkeypatch.setattr(clusterkit_files, "pwd", accounts)
     monkeypatch.setattr(clusterkit_units, "UNITS", tmp_path / "units")
     monkeypatch.setattr(clusterkit_units, "ENVIRONMENTS", tmp_path / "env")
@@ -379,7 +379,7 @@ def test_environments_are_private_and_contents_are_never_shown(apply: Call, syst
 
 def test_empty_set_needs_no_user(apply: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     users: list[str] = []
-    monkeypatch.setattr(clusterkit_systemd, "pwd", SimpleNamespace(getpwnam=users.append))
+    monkeypatch.setattr(clusterkit_users, "pwd", SimpleNamespace(getpwnam=users.append))
     apply([])
     assert users == []
     apply([service("a")])

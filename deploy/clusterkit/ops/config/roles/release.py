@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 _DEFAULT_QUEUE: Final = "(default)"
 #: In the project, for every installation on the control machine.
 BYTECODE_CACHE: Final = ".cluster/wheels/bytecode"
+#: Imports a new release. Not root, and not `nobody`, which other programs on a host share.
+_IMPORTER: Final = "clusterkit-import"
+#: The users that run code from a release. Hooks and `exec` run as the workers' user.
+_READERS: Final = ("clusterkit-worker", "clusterkit-scheduler", "clusterkit-flower")
 _LOGIN: Final = re.compile(r"//[^@;]*@")
 
 
@@ -25,7 +29,7 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
     """Return the arguments of the module `release_install` for each host in ``archives``.
 
     ``helpers`` has the environment of Flower and the exporter for each monitor.
-    The import gets a world-readable copy of the workers' cluster file, so its credentials are removed.
+    The import gets a copy of the workers' cluster file for all `_READERS`, so its credentials are removed.
     """
     cluster, cluster_file = app.cluster, json.loads(app.cluster_file("worker")["content"])
     public = {
@@ -45,7 +49,8 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
             "app": "clusterkit.runtime.app:app" if cluster.servers_only else cluster.celery_app,
             "cluster_file": json.dumps(public, sort_keys=True),
             "app_environment": packed(app.environment.of("scheduler")),
-            "user": "nobody" if cluster.systemd else "",  # never import the app as root
+            "user": _IMPORTER if cluster.systemd else "",
+            "readers": list(_READERS),
             "helpers": helpers.get(host, ""),
             # A host has only one cluster, whose environments already share their bytecode.
             "bytecode_cache": "" if cluster.systemd else str(cluster.root / BYTECODE_CACHE),
