@@ -127,7 +127,7 @@ def export(
         "services": ", ".join(done.services),
         "edited": ", ".join(f"{name} (kept)" for name in done.kept),
         "flower": f"http://127.0.0.1:{loaded.ports.flower}; login in {directory / export.FLOWER_LOGIN}",
-        "secrets": f"{directory / 'secrets'}; Git ignores it, and your own .dockerignore must too",
+        "secrets": f"{directory / 'secrets'}; Git ignores it",
         "next": f"{include if loaded.compose_networks else f'{start}, or {include}'}: docs/howto/compose.md",
     }
     for label, line in lines.items():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import images, release
 from clusterkit.ops.build.project import EXPORT_RECORD
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.compose import folder, plan
+from clusterkit.ops.compose import dockerignore, folder, plan
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.config import app_report, app_settings, cluster_files, plain_celery
 from clusterkit.ops.operations.access import producers
@@ -23,8 +24,6 @@ from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from rich.console import Console
 
     from clusterkit.ops.build.images import ComposeRelease
@@ -79,6 +78,10 @@ def export(  # noqa: PLR0913 - options by name
         if not force:
             _check_same_cluster(cluster, target, secrets, debian)
         progress.start(_BUILD)
+        # Before the build, because a plain folder's release contains the file.
+        projects = {cluster.root, *([Path(cluster.app.location)] if cluster.app.kind == "path" else [])}
+        for file in dockerignore.exclude(target.resolve() / folder.SECRETS, projects):
+            progress.notify(f"added the passwords to {file}, so that `COPY . .` leaves them out: commit it")
         platform = compose_images.target(debian, machine or release.own_target().machine)
         built = release.build(cluster, {platform}, progress.doing)
         progress.notify(*built.remarks)
@@ -97,7 +100,6 @@ def export(  # noqa: PLR0913 - options by name
         files |= _client_files(project, secrets, manifest)
         kept = [] if force else _edits_to_keep(target, files)
         folder.write(target, files, debian, kept)
-        progress.notify(*_docker_warnings(cluster.root.resolve(), target.resolve()))
         # With these, the other commands can reach the project while it runs on this machine.
         cluster_files.write_here(cluster, secrets, manifest["tasks"])
         snapshot.save_app_settings(cluster)
@@ -112,24 +114,6 @@ def _check_target(target: Path) -> None:
             raise BadInputError(f"{target} has files that are not from an earlier export", next_step=advice)
     except OSError as error:
         raise BadInputError(f"cannot use the folder {target}: {error.strerror}", next_step=advice) from error
-
-
-def _docker_warnings(root: Path, target: Path) -> list[str]:
-    """Return a warning if an image that is built from the project ``root`` can get the export's secrets."""
-    if not (target.is_relative_to(root) and any(root.glob("Dockerfile*"))):
-        return []
-    secrets = target.relative_to(root) / folder.SECRETS
-    file = root / ".dockerignore"
-    is_ignored = False
-    for line in file.read_text(errors="replace").splitlines() if file.is_file() else ():
-        pattern = line.strip().removeprefix("!").removeprefix("./").strip("/").removesuffix("/**")
-        for path in (secrets, *secrets.parents[:-1]):
-            # Unlike Docker, `match` starts at the right, so only `**/` may skip folders.
-            is_anchored = pattern.startswith("**/") or len(path.parts) == pattern.count("/") + 1
-            if pattern.strip(".") and is_anchored and path.match(pattern.removeprefix("**/")):
-                is_ignored = not line.startswith("!")  # the last match decides
-    warning = f"`COPY . .` would put the passwords in {secrets} into your image: add {secrets} to {file}"
-    return [] if is_ignored else [warning]
 
 
 def _check_same_cluster(cluster: Cluster, target: Path, secrets: Secrets, debian: ComposeRelease) -> None:

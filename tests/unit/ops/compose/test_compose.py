@@ -21,7 +21,7 @@ from clusterkit.ops.build.images import ComposeRelease
 from clusterkit.ops.cli import compose as cli
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.compose import compose, export, folder, images
+from clusterkit.ops.compose import compose, dockerignore, export, folder, images
 from clusterkit.ops.compose import plan as composeplan
 from clusterkit.ops.compose.plan import Project, Service
 from clusterkit.ops.inventory import loader
@@ -421,18 +421,21 @@ def test_app_containers_get_the_app_environment(cluster: Cluster, passwords: Sec
     }
 
 
-@pytest.mark.parametrize(
-    ("patterns", "warns"),
-    [
-        (".cluster/", True),
-        ("secrets", True),
-        ("*\n!cluster", True),
-        ("/cluster/", False),
-        ("**/secrets", False),
-    ],
-)
-def test_warns_if_the_apps_image_can_get_the_secrets(tmp_path: Path, patterns: str, warns: bool) -> None:
-    (tmp_path / ".dockerignore").write_text(patterns)
-    assert not export._docker_warnings(tmp_path, tmp_path / "cluster")
-    (tmp_path / "Dockerfile").touch()
-    assert bool(export._docker_warnings(tmp_path, tmp_path / "cluster")) == warns
+@pytest.mark.parametrize("patterns", [None, "secrets", "cluster/secrets\n*\n!cluster"])
+def test_an_export_keeps_its_passwords_out_of_the_apps_images(tmp_path, patterns):
+    app = tmp_path / "app"
+    (app / "docker").mkdir(parents=True)
+    (app / "docker/Dockerfile.dockerignore").write_text("*.log")
+    if patterns:
+        (app / ".dockerignore").write_text(patterns)
+    files = [app / ".dockerignore", app / "docker/Dockerfile.dockerignore"]
+    assert dockerignore.exclude(app / "cluster/secrets", {app}) == files
+    for file in files:
+        assert file.read_text().split()[-3:] == [
+            "cluster/secrets",
+            ".cluster/",
+            "deploy/clusters/*/secrets.yml",
+        ]
+    assert files[0].read_text().startswith(f"{patterns}\n" if patterns else "#")
+    assert dockerignore.exclude(app / "cluster/secrets", {app}) == []
+    assert dockerignore.exclude(tmp_path / "outside/secrets", {app}) == []
