@@ -119,8 +119,11 @@ def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(
     for name in (*labapp.SETTINGS["environment"], *labapp.SETTINGS["secrets"]):
         del facts[f"variable {name}"]
     script = plainprocess.script(f"{cluster.model.home}/releases/current/venv")
-    prepare = f"useradd --create-home plain && cat >/home/plain/run <<'END'\n{script}\nEND"
-    with cluster.changed("h1", prepare, "userdel --force --remove plain"):
+    releases = f"{cluster.model.home}/releases"
+    prepare = (
+        f"chmod o+x {releases} && useradd --create-home plain && cat >/home/plain/run <<'END'\n{script}\nEND"
+    )
+    with cluster.changed("h1", prepare, f"chmod o-x {releases}; userdel --force --remove plain"):
         cluster.on("h1", "systemd-run --wait --uid=plain sh -c 'sh /home/plain/run >/home/plain/printed'")
         plainprocess.assert_differences_are_listed(
             "systemd", facts, cluster.on("h1", "cat /home/plain/printed")
@@ -141,6 +144,9 @@ def test_another_user_reads_what_a_task_wrote_but_no_secret(cluster: LabCluster,
     )
     assert "/opt/clusterkit/worker/cluster.json" in cluster.on(host, search, code=None), "root finds secrets"
     assert cluster.on(host, f"runuser -u nobody -- {search}", code=None).split() == [path]
+    read = "test -r /opt/clusterkit/releases/current/venv/pyvenv.cfg"
+    cluster.on(host, f"runuser -u clusterkit-worker -- {read}")
+    cluster.on(host, f"runuser -u nobody -- {read}", code=1)
 
 
 def test_systemd_keeps_a_node_running_after_an_out_of_memory_kill(cluster: LabCluster) -> None:

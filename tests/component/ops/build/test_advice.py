@@ -419,7 +419,9 @@ CASES = [
     missing_case(
         "extra", "app_source", {"pyproject.toml": f"{PLAIN}optional-dependencies.local = ['python_dotenv']"}
     ),
-    missing_case("file", "app_source", {"requirements/local.txt": "-r base.txt\npython-dotenv>=1  # ours"}),
+    missing_case(
+        "file", "app_source", {"requirements/local.txt": "-r ../requirements.txt\npython-dotenv>=1  # ours"}
+    ),
     Case(
         "_missing_module",
         "package",
@@ -441,6 +443,14 @@ CASES = [
         prepare=without_requirements,
         run=installed,
         variant="poetry",
+    ),
+    Case(
+        "advice",
+        "include_ignored",
+        "import rates",
+        files={".gitignore": "rates.py", "rates.py": ""},
+        prepare=lambda root: subprocess.run(["git", "init", "-q", root], check=True),
+        run=installed,
     ),
     Case(
         "advice",
