@@ -44,113 +44,63 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-not_in_nav: decisions/0*.md
-
 # The index, docs/README.md, has the same groups in the same order.
 nav:
   - Home: README.md
   - Get started:
       - howto/install.md
-      - quickstart.md
       - tutorial.md
       - troubleshooting.md
   - Deploy your app:
       - howto/bring-your-own-app.md
-      - howto/django.md
-      - howto/flask.md
-      - howto/fastapi.md
+      - howto/frameworks.md
       - howto/producers.md
       - howto/secrets.md
+      - howto/app-settings.md
+      - howto/queues.md
+      - howto/pools.md
+      - howto/tasks.md
+      - howto/schedule.md
+      - howto/testing.md
+  - Choose where it runs:
       - howto/hosts.md
       - howto/compose.md
-  - Run it day to day:
+      - howto/existing-servers.md
+      - howto/external-workers.md
+      - howto/migrate.md
+      - howto/sizing.md
+  - Operate:
       - howto/release.md
+      - howto/team.md
       - howto/operate.md
       - howto/pages.md
       - howto/logins.md
       - howto/failed-tasks.md
-      - howto/schedule.md
-      - howto/pools.md
-  - Configure the app:
-      - howto/check.md
-      - howto/dev.md
-      - howto/python.md
-      - howto/app-settings.md
-      - howto/routing.md
-  - Write tasks:
-      - howto/async.md
-      - howto/keys.md
-      - howto/long-tasks.md
-      - howto/testing.md
-  - Submit tasks:
-      - howto/bulk.md
-      - howto/executor.md
-      - howto/revoke.md
-  - Other ways to deploy:
-      - howto/existing-servers.md
-      - howto/external-workers.md
-      - howto/gpus.md
-      - howto/migrate.md
-      - howto/signatures.md
-      - howto/canary.md
-  - Operate:
-      - howto/server-settings.md
-      - howto/patch-hosts.md
-      - howto/debug.md
-      - howto/pause.md
-      - howto/sizing.md
-      - howto/scale.md
-      - howto/speed.md
-      - howto/team.md
-  - Monitor and measure:
-      - howto/metrics.md
       - howto/alerts.md
-      - howto/logs.md
-      - howto/drills.md
-      - howto/compare.md
-  - Maintain:
       - howto/brokers.md
-      - howto/advisories.md
       - howto/backup.md
-      - howto/rotate.md
-      - howto/move.md
       - howto/upgrade.md
+  - Understand:
+      - promises.md
+      - reference/differences.md
+      - support.md
+      - known-apps.md
+      - performance.md
+      - architecture.md
   - Reference:
+      - reference/README.md
+      - reference/init.md
+      - reference/pages.md
+      - reference/formats.md
+  - Generated references:
       - reference/cli.md
       - reference/inventory.md
-      - reference/init.md
-      - reference/app-build.md
-      - reference/variables.md
-      - reference/producers.md
       - reference/api.md
-      - reference/clusterkit-worker.md
       - reference/celery-settings.md
       - reference/findings.md
-      - reference/differences.md
       - reference/doctor.md
       - reference/exit-codes.md
-      - reference/deployments.md
-      - reference/status.md
-      - reference/pages.md
-      - reference/failed-tasks.md
-      - reference/scheduler.md
-      - reference/pools.md
       - reference/metrics.md
-      - reference/limits.md
-      - reference/formats.md
       - reference/ports.md
       - reference/permissions.md
-      - reference/roles.md
-      - known-apps.md
-      - benchmarks.md
-      - glossary.md
-  - Explanation:
-      - promises.md
-      - support.md
-      - architecture.md
-      - history.md
-      - performance.md
-      - celery-extensions.md
       - celery-workarounds.md
-      - upstream-defects.md
-      - decisions/README.md

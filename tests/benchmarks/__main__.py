@@ -290,7 +290,7 @@ def keep(found: dict[str, Any], directory: Path) -> None:
 
 
 def write(table: Table, there: dict[str, str]) -> None:
-    """Write a table, its chart and the machine description to docs/benchmarks.md."""
+    """Write a table, its chart and the machine description to docs/performance.md#benchmarks."""
     picture = IMAGES / f"bench-{table.bench}.svg"
     picture.write_text(report.svg(table), encoding="utf-8")
     *rows, method = report.markdown(table, f"images/{picture.name}").split("\n")

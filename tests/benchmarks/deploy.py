@@ -157,7 +157,7 @@ def _rows(found: Costs) -> list[list[str]]:
 
 
 def write(found: Costs) -> None:
-    """Write the table to docs/benchmarks.md."""
+    """Write the table to docs/performance.md#benchmarks."""
     heading, *rows = _rows(found)
     lines = [f"| {' | '.join(row)} |" for row in (heading, ["---", *["---:"] * (len(heading) - 1)], *rows)]
     lines += ["", machine.measured(machine.hardware(ROOT))]

@@ -1,4 +1,4 @@
-"""Runs every command of docs/quickstart.md in a fresh clone, and checks the output shown there."""
+"""Runs every command of docs/tutorial.md#quickstart in a fresh clone, and checks the output shown there."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_every_command_works_and_prints_what_is_shown(folder: Path) -> None:
-    blocks = checkout.BLOCKS.findall((ROOT / "docs/quickstart.md").read_text(encoding="utf-8"))
+    blocks = checkout.BLOCKS.findall((ROOT / "docs/tutorial.md").read_text(encoding="utf-8"))
     assert blocks
     for commands, expected in blocks:
         output = ""

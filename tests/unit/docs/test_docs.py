@@ -17,6 +17,7 @@ from tests.tools.reference import ROOT
 
 DOCS = ROOT / "docs"
 INDEX = DOCS / "README.md"
+GENERATED = DOCS / "reference" / "README.md"
 CHANGES = ROOT / "CHANGELOG.md"
 PAGES = [
     ROOT / "README.md",
@@ -28,6 +29,7 @@ PAGES = [
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 INLINE_CODE = re.compile(r"`([^`\n]+)`")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
+ENTRY = re.compile(r"^- \[.+?\]\((.+?)\)", re.MULTILINE)
 HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
 #: A path of this repository in backticks, maybe with a line or a name behind it; not one with a placeholder.
 FOLDERS = "ansible|clients|compose|deploy|docs|requirements|tasks|tests"
@@ -116,49 +118,38 @@ def test_every_promise_names_a_test_that_exists() -> None:
     assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
 
 
-@pytest.mark.parametrize(
-    ("page", "heading"),
-    [
-        ("howto/migrate.md", "## Differences between"),
-        ("reference/status.md", "## What `healthy` has verified"),
-    ],
-)
-def test_every_row_of_a_guide_names_a_test_that_exists(page: str, heading: str) -> None:
-    section = (DOCS / page).read_text(encoding="utf-8").partition(heading)[2]
-    rows = re.findall(r"^\| .+\. \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)
-    files = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
-    assert rows
-    assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
+def _listed(index: Path) -> list[Path]:
+    return [(index.parent / page).resolve() for page in ENTRY.findall(index.read_text(encoding="utf-8"))]
 
 
-def test_the_index_links_every_page_once() -> None:
-    linked = Counter(path for path, _ in _links(INDEX) if path.parent.name != "images")
-    # The decisions are listed by an index of their own.
-    pages = {page for page in DOCS.glob("**/*") if page.suffix in {".md", ".txt"}} - {INDEX}
-    decisions = {page for page in pages if page.parent.name == "decisions"}
-    index_of_decisions = DOCS / "decisions" / "README.md"
-    assert linked == Counter((pages - decisions) | {index_of_decisions})
-    assert {path for path, _ in _links(index_of_decisions)} == decisions - {index_of_decisions}
-
-
-def test_the_index_and_the_sidebar_are_one_navigation_that_starts_with_installing() -> None:
+def test_the_indexes_list_every_page_once_in_the_order_of_the_sidebar() -> None:
     nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("  - Home: README.md\n")[2]
-    sidebar = re.findall(r"- (.+?):?$", nav, re.MULTILINE)
-    entries = re.findall(r"^## (.+)|^- \[.+?\]\((.+?)\)", INDEX.read_text(encoding="utf-8"), re.MULTILINE)
-    assert [group or page for group, page in entries] == sidebar
-    assert sidebar[1] == "howto/install.md"
+    listed = _listed(INDEX) + _listed(GENERATED)
+    assert listed == [DOCS / page for page in re.findall(r"- (\S+\.md)$", nav, re.MULTILINE)]
+    assert sorted([INDEX, *listed]) == sorted(DOCS.glob("**/*.md"))
+
+
+def test_the_manual_stays_short() -> None:
+    written = [INDEX, *_listed(INDEX)]
+    assert len(written) <= 40
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in written) <= 60_000
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 750
+    assert len(list(_links(INDEX))) <= 40
 
 
 def test_every_guide_that_the_product_names_exists() -> None:
-    pattern = r"docs/[a-z0-9/-]+\.md(#[a-z0-9_-]+)?"
-    command = ["git", "grep", "-hoE", pattern, "--", "ansible", "clients", "compose", "deploy", "tasks"]
-    named = {line.partition("#") for line in subprocess.check_output(command, cwd=ROOT, text=True).split()}
-    assert named
-    assert [
-        path + mark + anchor
-        for path, mark, anchor in named
-        if not (ROOT / path).exists() or (anchor and anchor not in _anchors(ROOT / path))
-    ] == []
+    """A message spells a page from the root. A docstring of a generated reference links from that page."""
+    pattern = r"(\bdocs/(howto/|reference/|decisions/)[a-z0-9.-]*|(\bdocs/|\]\([./a-z]*)[a-z-]+\.md)(#[a-z0-9_-]+)?"
+    folders = ["ansible", "clients", "compose", "deploy", "tasks", ":!*.md"]
+    named = subprocess.check_output(["git", "grep", "-hoE", pattern, "--", *folders], cwd=ROOT, text=True)
+    wrong = []
+    for link in set(named.split()):
+        name, _, anchor = link.rstrip(".").partition("#")
+        page = DOCS / "reference" / name[2:] if name.startswith("](") else ROOT / name
+        if not page.exists() or (anchor and anchor not in _anchors(page)):
+            wrong.append(link)
+    assert "docs/howto/upgrade.md" in named
+    assert wrong == []
 
 
 @pytest.mark.parametrize("package", ["clusterkit.ops", "clusterkit.runtime"])

@@ -89,7 +89,7 @@ def test_each_upstream_bug_is_fixed_or_listed_with_its_version_and_workaround() 
     )
     assert set(listed) - SCRIPTS == set()
     unfixed = {script for script in SCRIPTS if f"`{script}`" not in fixes}
-    assert unfixed - set(listed) == set(), "cite the script where it is fixed, or in docs/upstream-defects.md"
+    assert unfixed - set(listed) == set(), "cite the script where it is fixed, or in docs/troubleshooting.md"
 
 
 def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:

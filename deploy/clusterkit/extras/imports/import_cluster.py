@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Broker, Queue
 
-GUIDE: Final = "docs/howto/move.md"
+GUIDE: Final = "docs/howto/migrate.md#move-to-another-cluster"
 _SCHEDULE, _PRODUCERS = "Schedule", "Producers"
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import AppSource
 
 _PACKAGING_ADVICE: Final = (
-    "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
+    "if the app needs them, add them in pyproject.toml (see docs/reference/init.md#how-the-app-is-built)"
 )
 _IGNORED: Final = (
     "files that git ignores, env files and Ansible inventories are left out; list an ignored file that the"

@@ -47,7 +47,7 @@ def explain(title: str, output: str, cluster: Cluster) -> ReleaseError:
             return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
         next_step = (
             f"add the package that has {missing[1]} to the app's dependencies, or correct celery_app or"
-            " app_source (docs/reference/app-build.md)"
+            " app_source (docs/reference/init.md#how-the-app-is-built)"
         )
     return ReleaseError(f"{title}\n{details}", next_step=next_step)
 

@@ -15,7 +15,7 @@ INSTALLED: Final = (PACKAGE / "_kit").is_dir()
 #: The read-only directory with `ansible/`, `compose/`, `requirements/` and the runtime library's source.
 #: Inventories and state belong to the project instead (`Cluster.root`), which in a checkout is the same.
 KIT: Final = PACKAGE / "_kit" if INSTALLED else PACKAGE.parents[1]
-#: The guides, which messages name by paths such as `docs/howto/move.md`.
+#: The guides, which messages name by paths such as `docs/howto/migrate.md#move-to-another-cluster`.
 DOCS: Final = KIT / "docs"
 #: Held to delete an environment variable, and to copy `os.environ` in a thread, which would raise KeyError.
 ENVIRONMENT_LOCK: Final = threading.Lock()

@@ -28,7 +28,7 @@ RABBITMQ: Final = "rabbitmq-server"
 VALKEY: Final = "valkey-server"
 _NAMES: Final = {RABBITMQ: "RabbitMQ", VALKEY: "Valkey"}
 _GROUPS: Final[dict[str, Group]] = {RABBITMQ: "brokers", VALKEY: "results"}
-_GUIDE: Final = "docs/howto/advisories.md"
+_GUIDE: Final = "docs/howto/brokers.md#run-servers-without-known-vulnerabilities"
 #: RabbitMQ's last public release before 4.3, and that of each older series. Later ones need paid support.
 _LAST_PUBLIC: Final = ("3.13.7", "4.0.9", "4.1.8", "4.2.9")
 

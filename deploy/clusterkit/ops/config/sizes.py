@@ -1,4 +1,4 @@
-"""The limits that follow a host's memory or disk (docs/reference/limits.md). All sizes are in MiB."""
+"""The limits that follow a host's memory or disk (docs/howto/sizing.md#limits). All sizes are in MiB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Check that each running service does its job. docs/reference/status.md lists the checks.
+"""Check that each running service does its job. docs/howto/operate.md#health-checks lists the checks.
 
 The brokers, the worker nodes and the store's master already answer `facts.collect`.
 """
@@ -84,7 +84,7 @@ def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
 
 def _advice(cluster: Cluster, host: str, name: str, what: str) -> str:
     if "the task history" in what:
-        return "no task depends on the history, and the recorder resumes by itself; see docs/history.md"
+        return "no task depends on the history, and the recorder resumes by itself; see docs/reference/pages.md#the-task-history"
     if name == "valkey":  # `cluster restart` would stop at the master
         logs = cluster.command("cluster logs", "--service", name)
         return (

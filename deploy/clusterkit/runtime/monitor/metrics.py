@@ -174,7 +174,7 @@ METRICS: Final[dict[str, Metric]] = {
         "gauge",
         (),
         "Time until the result store is full at the present rate, allowing for expiry. Absent unless"
-        " [that is forecast](limits.md#the-forecast).",
+        " [that is forecast](../howto/sizing.md#the-forecast).",
     ),
     "clusterkit_store_largest_task_ratio": Metric(
         "gauge",

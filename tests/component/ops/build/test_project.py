@@ -27,7 +27,7 @@ name = "company"
 version = "1"
 [tool.setuptools]
 """
-#: The settings recommended in docs/reference/app-build.md.
+#: The settings recommended in docs/reference/init.md#how-the-app-is-built.
 EVERYTHING = """
 py-modules = ["settings"]
 packages.find.include = ["company*"]

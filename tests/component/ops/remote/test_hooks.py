@@ -157,7 +157,7 @@ def test_slack_accepts_the_documented_notification(
     inventory: Inventory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (example,) = re.findall(
-        r"(?s)```yaml\n(hooks:\n  notify.*?)```", (ROOT / "docs/reference/deployments.md").read_text()
+        r"(?s)```yaml\n(hooks:\n  notify.*?)```", (ROOT / "docs/howto/release.md").read_text()
     )
     deployments = Deployments(inventory)
     inventory.settings(x=example)

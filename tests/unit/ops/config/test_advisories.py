@@ -77,7 +77,7 @@ def test_ignores_the_candidate_that_rabbitmq_packages_replaces(inventory: Invent
 
 
 def test_the_guide_has_the_table_and_its_date() -> None:
-    guide = (ROOT / "docs/howto/advisories.md").read_text()
+    guide = (ROOT / "docs/howto/brokers.md").read_text()
     rows = [line.split(" | ", 1)[1] for line in guide.splitlines() if " | CVE-" in line]
     for row, advisory in zip(rows, advisories.TABLE, strict=True):
         public = [version for version in advisory.fixed if advisories.is_public(advisory.package, version)]

@@ -1,4 +1,4 @@
-"""The queries in docs/howto/metrics.md, on metrics that meet each objective 90 % of the time."""
+"""The queries in docs/howto/alerts.md#monitor-a-cluster-with-metrics, on metrics that meet each objective 90 % of the time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ clusterkit_broker_alarm{broker="rabbit@h2"} 0x194 stale _x4 0x100
 
 @pytest.mark.component
 def test_each_objective_query_returns_the_compliant_ratio(tmp_path: Path) -> None:
-    page = (ROOT / "docs/howto/metrics.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/howto/alerts.md").read_text(encoding="utf-8")
     queries = re.findall(r"^\| .+? \| `(.+)` \| [\d.]+ % \|$", page, re.MULTILINE)
     assert len(queries) == 4
     rules = tmp_path / "rules.yml"

@@ -1,4 +1,4 @@
-"""The table in docs/reference/status.md has a row for each problem that the status can report."""
+"""The table in docs/howto/operate.md#health-checks has a row for each problem that the status can report."""
 
 from __future__ import annotations
 

@@ -150,7 +150,7 @@ def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
         yield Finding(f"queue {queue.name} is nearly full", seen=f"{ready:,} of {limit:,} messages", fix=fix)
 
 
-@rule(Severity.NOTE, "docs/howto/pause.md")
+@rule(Severity.NOTE, "docs/howto/queues.md#pause-a-queue")
 def queue_paused(facts: Facts) -> Iterator[Finding]:
     """Report paused queues. Their tasks do not run, and a queue that fills up refuses its producers."""
     for queue, pause in facts.paused.items():
@@ -198,21 +198,21 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
             )
 
 
-@rule(Severity.WARNING, "docs/howto/advisories.md")
+@rule(Severity.WARNING, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
 def exposed_server_vulnerable(facts: Facts) -> Iterator[Finding]:
     """Report a RabbitMQ or Valkey with known vulnerabilities that `client_networks` or others can reach."""
     if advisories.exposure(facts.cluster):
         yield from _vulnerable(facts)
 
 
-@rule(Severity.NOTE, "docs/howto/advisories.md")
+@rule(Severity.NOTE, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
 def server_vulnerable(facts: Facts) -> Iterator[Finding]:
     """Report a RabbitMQ or Valkey with known vulnerabilities that no client network can reach."""
     if not advisories.exposure(facts.cluster):
         yield from _vulnerable(facts)
 
 
-@rule(Severity.NOTE, "docs/howto/advisories.md")
+@rule(Severity.NOTE, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
 def advisories_outdated(facts: Facts) -> Iterator[Finding]:
     """Report that clusterkit's table of security advisories is older than 90 days."""
     days = (datetime.fromtimestamp(facts.now, UTC).date() - date.fromisoformat(advisories.DATE)).days
@@ -235,7 +235,7 @@ def erlang_unsupported(facts: Facts) -> Iterator[Finding]:
             f"RabbitMQ {facts.version} runs on an Erlang version that it does not support",
             seen=f"Erlang {facts.erlang}; supported: {', '.join(map(str, supported))}",
             fix="no fix is available in place, because Erlang comes with RabbitMQ's package;"
-            " a new cluster on Debian 13 gets Erlang 27 (docs/howto/move.md)",
+            " a new cluster on Debian 13 gets Erlang 27 (docs/howto/migrate.md#move-to-another-cluster)",
         )
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Group
 
 _CHECKS: Final = "docs/howto/existing-servers.md#what-is-checked"
-_STORE_SIZE: Final = "docs/reference/limits.md#the-size-of-the-result-store"
+_STORE_SIZE: Final = "docs/howto/sizing.md#the-size-of-the-result-store"
 #: Prefix of Celery's built-in tasks.
 _BUILTIN_PREFIX: Final = "celery."
 #: Number of brokers or result store hosts needed to survive the loss of one.
@@ -163,7 +163,7 @@ def drift(facts: Facts) -> Iterator[Finding]:
             )
 
 
-@rule(Severity.WARNING, "docs/howto/patch-hosts.md")
+@rule(Severity.WARNING, "docs/howto/hosts.md#patch-and-reboot-hosts")
 def restart_pending(facts: Facts) -> Iterator[Finding]:
     """Report hosts that need a reboot, or whose services still use a replaced program or library."""
     for host, checked in facts.hosts.checked.items():
@@ -184,7 +184,7 @@ def no_receiver(facts: Facts) -> Iterator[Finding]:
         yield Finding(nobody, monitoring.ADD_RECEIVER, seen="no receiver under `alerts`")
 
 
-@rule(Severity.NOTE, "docs/history.md#what-is-kept")
+@rule(Severity.NOTE, "docs/reference/pages.md#what-is-kept")
 def history_too_small(facts: Facts) -> Iterator[Finding]:
     """Report a running monitor whose task history holds less than `history_days`, or will within a day."""
     for remark in facts.short_histories:

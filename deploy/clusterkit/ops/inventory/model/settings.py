@@ -155,7 +155,7 @@ class Settings(Model):
     """Commands to run with each release, such as a database migration."""
 
     canary: Annotated[Canary, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
-    """How a rollout [checks a new release](../howto/canary.md) before it stops the old worker nodes."""
+    """How a rollout [checks a new release](../howto/release.md#stop-a-bad-release-at-the-canary) before it stops the old worker nodes."""
 
     service_backend: Backend = "systemd"
     """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,
@@ -262,10 +262,10 @@ class Settings(Model):
 
     result_memory: StorageSize | None = None
     """Size of the result store, such as `1500M`. A full store evicts nothing, so the workers wait. The
-    default [follows the smallest store host](limits.md#the-size-of-the-result-store). Needs no restart."""
+    default [follows the smallest store host](../howto/sizing.md#the-size-of-the-result-store). Needs no restart."""
 
     unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
-    """Seconds for which a message [waits for another release](../howto/signatures.md) if its sender has a
+    """Seconds for which a message [waits for another release](../howto/release.md#change-tasks-between-releases) if its sender has a
     task or a parameter that the worker node lacks. With 0, nodes treat it as stock Celery does."""
 
     defer_calls_by_name: bool = False
@@ -294,7 +294,7 @@ class Settings(Model):
     such as `{file: secrets.yml}`, with the chain and the private key in PEM. Requires systemd."""
 
     history_days: int = Field(default=7, ge=1, le=366)
-    """Days for which the [task history](../history.md) keeps a task after its last event."""
+    """Days for which the [task history](pages.md#the-task-history) keeps a task after its last event."""
 
     history_max_mib: int | None = Field(default=None, ge=32)
     """Size of the task history on each monitor, in MiB. The oldest successes are dropped first. The default
@@ -306,7 +306,7 @@ class Settings(Model):
     masked_keys: tuple[Annotated[str, Field(pattern=r"^[A-Za-z][\w-]+$")], ...] = Field(
         default=(), strict=False
     )
-    """More names of keys and parameters whose values are [masked](../history.md#secrets) in events and on
+    """More names of keys and parameters whose values are [masked](pages.md#secrets) in events and on
     pages, besides `password`, `token`, `api_key` and the like."""
 
     failed_max_days: int = Field(default=14, ge=1, le=365)
@@ -356,7 +356,7 @@ class Settings(Model):
 
     prometheus_disk: StorageSize | None = None
     """Disk space for Prometheus's 30 days of metrics, such as `20G`. Beyond it, the oldest are deleted. The
-    default [follows each monitor's disk](limits.md#monitoring-and-logs). Requires `prometheus: true`."""
+    default [follows each monitor's disk](../howto/sizing.md#monitoring-and-logs). Requires `prometheus: true`."""
 
     alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """Receivers of alerts; requires `prometheus: true`. Without a receiver, no alert is sent."""
@@ -372,7 +372,7 @@ class Settings(Model):
     """
 
     rabbitmq_settings: RabbitmqSettings = Field(default={})
-    """[Your own settings](../howto/server-settings.md) for `rabbitmq.conf`, such as
+    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for `rabbitmq.conf`, such as
     `vm_memory_high_watermark.relative: 0.6`. A change restarts the brokers, one at a time. Not with
     Compose."""
 
@@ -381,7 +381,7 @@ class Settings(Model):
     systemd."""
 
     valkey_settings: ValkeySettings = Field(default={})
-    """[Your own settings](../howto/server-settings.md) for the result store's `valkey.conf`, such as
+    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the result store's `valkey.conf`, such as
     `io-threads: 4`. A list repeats the setting. A change restarts the stores, one at a time. Not with
     Compose."""
 
@@ -398,7 +398,7 @@ class Settings(Model):
     ignored_advisories: tuple[Annotated[str, Field(pattern=r"^CVE-\d{4}-\d+$")], ...] = Field(
         default=(), strict=False
     )
-    """[Security advisories](../howto/advisories.md) to stop warning about, such as `CVE-2026-66079`, because
+    """[Security advisories](../howto/brokers.md#run-servers-without-known-vulnerabilities) to stop warning about, such as `CVE-2026-66079`, because
     your package has the fix or you accept the risk."""
 
     allow_untested: bool = False

@@ -210,7 +210,7 @@ class WorkerNode(Model):
     auto` means one process per GPU. Requires systemd."""
 
     unit_settings: UnitSettings = Field(default={})
-    """[Your own settings](../howto/server-settings.md) for the section `[Service]` of the node's unit, such
+    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the section `[Service]` of the node's unit, such
     as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
 
     stop_first: bool | None = None

@@ -293,5 +293,5 @@ def _moved(cluster: Cluster, what: str, *, can_force: bool = False) -> Preflight
     return PreflightError(
         f"nothing was changed: {what}, so its waiting tasks or results would be left behind",
         next_step="undo that change. To switch servers, deploy a second cluster and import this one into it"
-        f" (docs/howto/move.md){force if can_force else ''}",
+        f" (docs/howto/migrate.md#move-to-another-cluster){force if can_force else ''}",
     )

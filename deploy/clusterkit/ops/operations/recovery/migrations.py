@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 _REMOVED: Final = {
     "apps": "give each further app its own cluster, or a broker_url and result_url",
     "autoscale": "let your platform scale external nodes (docs/howto/external-workers.md)",
-    "keep_db_connections": "use PgBouncer (docs/howto/django.md)",
-    "logs": "let syslog-ng send the journal (docs/howto/logs.md)",
+    "keep_db_connections": "use PgBouncer (docs/howto/frameworks.md#deploy-a-django-project)",
+    "logs": "let syslog-ng send the journal (docs/howto/operate.md#read-logs-and-traces)",
     "outbox": "nothing publishes the tasks in the table clusterkit_outbox; use delay_on_commit",
 }
 

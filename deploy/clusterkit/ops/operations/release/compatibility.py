@@ -1,4 +1,4 @@
-"""Refuse a release that can break a waiting call (docs/howto/signatures.md)."""
+"""Refuse a release that can break a waiting call (docs/howto/release.md#change-tasks-between-releases)."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from clusterkit.ops.state.sharing import shared
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
-GUIDE: Final = "docs/howto/rotate.md#take-over-a-cluster"
+GUIDE: Final = "docs/howto/backup.md#take-over-a-cluster"
 _FILE: Final = "takeover.json"
 
 

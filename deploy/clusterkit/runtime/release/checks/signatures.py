@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.manifest import Signatures
 
-GUIDE: Final = "docs/howto/signatures.md"
+GUIDE: Final = "docs/howto/release.md#change-tasks-between-releases"
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Supports `async def` tasks whose class overrides ``__call__`` (docs/howto/async.md).
+"""Supports `async def` tasks whose class overrides ``__call__`` (docs/howto/pools.md#write-async-tasks).
 
 One kind of ``__call__`` holds a lock or a context around ``self.run()``, and needs the body to run during
 that call. Another kind passes ``self.run()`` to ``asyncio.run``, and needs a coroutine. They cannot be told

@@ -60,4 +60,4 @@ def test_refuses_a_pattern_of_hosts(inventory: Inventory) -> None:
 
 def test_the_guide_shows_the_tested_playbook() -> None:
     playbook = (KIT / "ansible/examples/patch-hosts.yml").read_text()
-    assert playbook in (KIT / "docs/howto/patch-hosts.md").read_text()
+    assert playbook in (KIT / "docs/howto/hosts.md").read_text()

@@ -70,7 +70,7 @@ def singleton_without_redis(cluster: Cluster, manifest: Manifest) -> Iterator[st
     """Without a URL of its own, celery-singleton keeps its locks on the result backend or the broker.
 
     The cluster's result store refuses those keys, and its broker is not Redis. [Unique
-    tasks](../howto/keys.md#unique-and-debounced-tasks) need no other server.
+    tasks](../howto/tasks.md#unique-and-debounced-tasks) need no other server.
     """
     backend = manifest.get("choices", {}).get("result_backend")
     if not (cluster.result_backend == "app" and backend == "redis"):

@@ -40,7 +40,7 @@ def body_never_runs(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
 @rule(
     "error",
     "Celery would call these `async def` functions, but never run their bodies",
-    fix="make each a plain function; it can call asyncio.run(...). See docs/howto/async.md",
+    fix="make each a plain function; it can call asyncio.run(...). See docs/howto/pools.md#write-async-tasks",
 )
 def async_handler(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """Celery does not await task handlers, signal receivers, bootsteps or control commands."""
@@ -67,7 +67,7 @@ def invalid_option(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     "warning",
     "clusterkit ignores these task attributes, because its options have a prefix",
     fix="add the prefix, as in clusterkit_unique_key; if the attribute is the app's own, set the prefixed"
-    " option to None (docs/howto/keys.md)",
+    " option to None (docs/howto/tasks.md#limit-concurrency-rates-and-duplicates)",
 )
 def unprefixed_option(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """The attribute has the name of one of clusterkit's task options, but lacks the prefix `clusterkit_`."""

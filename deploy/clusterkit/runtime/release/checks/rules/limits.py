@@ -76,7 +76,7 @@ def soft_limit_unreached(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 def pool_ignores_time_limits(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """As on stock Celery, only prefork raises `SoftTimeLimitExceeded`, and gevent has only the hard limit.
 
-    Both limits apply to an [`async def` task](../howto/async.md). A limit that a caller passes to
+    Both limits apply to an [`async def` task](../howto/pools.md#write-async-tasks). A limit that a caller passes to
     `apply_async` is ignored in the same way, but the check cannot see it.
     """
     settings, options = manifest.get("settings", {}), manifest.get("options", {})
@@ -102,7 +102,7 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     """RabbitMQ's consumer timeout and the default `stop_timeout` follow from the node's `time_limit`.
 
     The broker redelivers a task that outlasts the first, and a release interrupts one that outlasts the
-    second. See [Long tasks](../howto/long-tasks.md).
+    second. See [Long tasks](../howto/tasks.md#long-tasks).
     """
     needed: dict[str, int] = {}
     for task, _, hard in _limits(manifest):
