@@ -347,7 +347,7 @@ def test_a_replica_that_leaves_the_result_store_is_deleted(cluster: LabCluster, 
     before = file.read_text()
     for host, text in ((old, re.sub(f"(results: .*){old}", r"\1h4", before)), ("h4", before)):
         file.write_text(text)
-        assert f"the result store on {host} was a replica" in cluster.make("cluster-up").stderr
+        assert f"{host} has left results: its server was a replica" in cluster.make("cluster-up").stderr
         assert cluster.on(host, "find /opt/clusterkit /etc/systemd/system -name '*clusterkit-valkey*'") == ""
         cluster.on(host, "cd /opt/clusterkit && test ! -e valkey && test ! -e bin/valkey-cli")
         cluster.healthy()

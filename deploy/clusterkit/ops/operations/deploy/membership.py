@@ -109,17 +109,16 @@ def leaving(cluster: Cluster) -> dict[str, list[Group]]:
     return found
 
 
-def stop_leaving(cluster: Cluster, progress: Progress) -> dict[str, Machine]:
+def stop_leaving(cluster: Cluster, progress: Progress) -> None:
     """Drain, stop and clean the hosts that have left a group, then record the inventory's hosts.
 
-    Call this before the firewalls change: the running tasks of those hosts still need the servers. Return the
-    hosts that have left `results`, for `remove_stores`.
+    Call this before the firewalls change: the running tasks of those hosts still need the servers.
 
     Raises:
         DeployError: the services of a host could not be stopped. A removed host may be unreachable.
     """
     if not cluster.on_hosts:
-        return {}
+        return
     record, left = deployed.load(cluster), leaving(cluster)
     later = {host: record.hosts[host] for host in cluster.skipped if left.pop(host, None)}
     inspected = {host for host, groups in left.items() if {"monitors", "brokers"}.intersection(groups)}
@@ -129,6 +128,10 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> dict[str, Machine]:
     printed = _inspect(cluster, inspections, record.hosts, progress)
     known = {host: retirement.facts(output) for host, output in printed.items()}
     jobs = {host: retirement.of_groups(cluster, host, groups, known) for host, groups in left.items()}
+    stores = {host: retirement.store_inspection() for host, groups in left.items() if "results" in groups}
+    roles = _inspect(cluster, stores, record.hosts, progress)
+    for host in stores:
+        retirement.delete_store(cluster, host, roles.get(host, ""), jobs[host])
     lost = _retire(cluster, jobs, record.hosts, progress)
     for host, groups in left.items():
         is_silent = host in inspected and host not in printed
@@ -138,21 +141,6 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> dict[str, Machine]:
     signature = source_hosts.signature(cluster, _machines(cluster))
     deployed.update(cluster, hosts=_machines(cluster) | later, signature=signature, skipped=skipped)
     source_hosts.refresh(cluster)
-    return {host: record.hosts[host] for host in left.keys() - lost if "results" in left[host]}
-
-
-def remove_stores(cluster: Cluster, hosts: Mapping[str, Machine], progress: Progress) -> None:
-    """Delete the result stores of the ``hosts`` that have left, once the others no longer count on them.
-
-    Raises:
-        DeployError: a server could not be stopped.
-    """
-    printed = _inspect(cluster, dict.fromkeys(hosts, retirement.store_inspection()), hosts, progress)
-    jobs = {host: retirement.of_store(cluster, host, printed.get(host, "")) for host in hosts}
-    lost = _retire(cluster, jobs, hosts, progress)
-    for host, job in jobs.items():
-        if job.sets and host not in lost:
-            progress.notify(f"the result store on {host} was a replica, and was deleted")
 
 
 def pause_skipped(cluster: Cluster, progress: Progress) -> None:
@@ -258,11 +246,6 @@ def _remarks(
     if "brokers" in groups and is_silent:
         remove = cluster.command("broker remove", host)
         yield f"{host} has left brokers: unless you have done so, run {remove}"
-    if "results" in groups and not is_lost:
-        yield (
-            f"{host} has left results, but its server keeps running for now. Unless this command ends by"
-            f" deleting it, deploy with `cluster up`, then {retirement.store_removal(cluster)}"
-        )
 
 
 def _machines(cluster: Cluster) -> dict[str, Machine]:

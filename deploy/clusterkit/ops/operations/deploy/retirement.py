@@ -48,7 +48,7 @@ DISABLE: Final = "cd /etc/systemd/system && sudo systemctl disable --now"
 class Job:
     """The work on one host: the ``sets`` of services to remove, then shell ``commands``.
 
-    ``remarks`` tell the operator what is left on the host.
+    ``remarks`` tell the operator what became of the host's data.
     """
 
     sets: list[str] = field(default_factory=list)
@@ -134,7 +134,7 @@ def _delete_broker(cluster: Cluster, host: str, job: Job) -> None:
     except ClusterkitError:
         members = []
     # Only a former peer's list counts: an unrelated cluster never had this node, nor its messages.
-    peers = (name for name, machine in deployed.load(cluster).hosts.items() if "brokers" in machine.groups)
+    peers = _deployed(cluster, "brokers")
     if any(_node(cluster, peer) in members for peer in peers) and _node(cluster, host) not in members:
         job.sets.append("rabbitmq")
         job.delete("rabbitmq")
@@ -154,30 +154,32 @@ def store_inspection() -> Job:
     return Job(commands=[f"{address} && {role} || true"])
 
 
-def of_store(cluster: Cluster, host: str, output: str) -> Job:
-    """Return the job for ``host``, which has left `results`. ``output`` is that of `store_inspection`.
+def delete_store(cluster: Cluster, host: str, output: str, job: Job) -> None:
+    """Extend the ``job`` of ``host``, which has left `results`. ``output`` is that of `store_inspection`.
 
-    Only a replica of one of the cluster's stores is deleted: it has no data of its own.
+    Only a replica is deleted, and only if its master and a majority of the stores stay, so that writes go on.
+    That must precede the deployment of the others, whose Sentinels cannot forget a server that runs.
     """
-    current = [cluster.listen_address(name) for name in cluster.group("results")]
+    former = _deployed(cluster, "results")
+    current = {name: cluster.listen_address(name) for name in cluster.group("results")}
+    staying = [current[name] for name in former if name in current]
     address, role, master, *_ = [*output.split(), "", "", ""]
-    job = Job()
-    if address in current:  # the same machine is in the inventory under another name
-        return job
-    if role == "slave" and master in current:
+    if address in current.values():  # the same machine is in the inventory under another name
+        return
+    if role == "slave" and master in staying and 2 * len(staying) > len(former):
         job.sets.append("valkey")
         job.delete(*_STORE)
+        job.remarks.append(f"{host} has left results: its server was a replica, and was deleted")
     else:
         job.remarks.append(
-            f"{host} has left results, but its server is the master or did not answer, so it keeps its data"
-            f" and passwords. To delete the server with its data, {store_removal(cluster)}"
+            f"{host} has left results, but the cluster may depend on its server, which keeps running and has"
+            f" its passwords. To stop it, on {host} run: {DISABLE} clusterkit-valkey*.service. If this"
+            f" deployment has failed, repeat it. Then delete the data with: {_removal(cluster, _STORE)}"
         )
-    return job
 
 
-def store_removal(cluster: Cluster) -> str:
-    """Return the instruction to delete a host's result store by hand."""
-    return f"on that host run: {DISABLE} clusterkit-valkey*.service && {_removal(cluster, _STORE)}"
+def _deployed(cluster: Cluster, group: Group) -> list[str]:
+    return [name for name, machine in deployed.load(cluster).hosts.items() if group in machine.groups]
 
 
 def _removal(cluster: Cluster, paths: Sequence[str]) -> str:

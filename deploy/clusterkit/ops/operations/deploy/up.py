@@ -171,7 +171,6 @@ class Deployment:
         self._console, self._options, self._servers = console, options, Report()
         self._applied: baseline.Digests = {}
         """The roles that `install` has already applied."""
-        self._former_stores: dict[str, deployed.Machine] = {}
         self._environment = app_environment.load(cluster)
         self.cluster = existing_servers.resolved(addresses.resolved(cluster), force=options.force)
 
@@ -306,7 +305,7 @@ class Deployment:
             raise
 
     def _record_hosts(self) -> None:
-        self._former_stores |= membership.stop_leaving(self.cluster, self.progress)
+        membership.stop_leaving(self.cluster, self.progress)
         shared.record_brokers(self.cluster)
 
     def converge_existing_servers(self) -> None:
@@ -362,7 +361,6 @@ class Deployment:
         if any(step.plays.values()):
             applied = baseline.digests(ready.variables, ready.keys.secrets)
             baseline.capture(self.cluster, self._known, applied, ready.hosts, step.outcome)
-        membership.remove_stores(self.cluster, self._former_stores, self.progress)
         nodes, warnings = rollout.node_status(self.cluster, ready.environment)
         return Deployed(
             self.progress.changes,

@@ -13,12 +13,11 @@ from clusterkit.ops.operations.deploy import retirement
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import ClusterUnreachableError
-from tests.unit.ops.conftest import HOSTS
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.inventory.model import Cluster, Group
     from tests.unit.ops.conftest import Inventory
 
 HISTORY, METRICS = "flower/state/history.db", "prometheus/data"
@@ -51,9 +50,6 @@ RECORDINGS = {HISTORY, f"{METRICS}/wal", "alertmanager/data/log"}
 @pytest.fixture
 def cluster(inventory: Inventory) -> Cluster:
     """A cluster with every group on h1, and the further worker host h2."""
-    inventory.hosts(
-        HOSTS.replace("results: {hosts: {h1: }}", "results: {hosts: {h1: {ansible_host: 192.0.2.1}}}")
-    )
     return inventory.load()
 
 
@@ -73,6 +69,11 @@ def deleted(job: retirement.Job, home: Path) -> set[str]:
     run(job, home)
     run(job, home)  # as after a failed deployment
     return {name for name in FILES if not (home / name).exists()}
+
+
+def was_deployed(monkeypatch: pytest.MonkeyPatch, group: Group, *hosts: str) -> None:
+    record = deployed.Deployed(hosts=dict.fromkeys(hosts, deployed.Machine(groups=(group,), login={})))
+    monkeypatch.setattr(deployed, "load", lambda _: record)
 
 
 def test_a_removed_host_keeps_only_the_files_that_the_app_wrote(cluster: Cluster, home: Path) -> None:
@@ -159,10 +160,7 @@ def test_deletes_a_broker_only_after_the_cluster_has_forgotten_it(
             raise ClusterUnreachableError("the only broker is being replaced")
         return [SimpleNamespace(name=f"rabbit-test@{cluster.internal_name(host)}") for host in members]
 
-    former = deployed.Deployed(
-        hosts=dict.fromkeys(("h1", "h2"), deployed.Machine(groups=("brokers",), login={}))
-    )
-    monkeypatch.setattr(deployed, "load", lambda _: former)
+    was_deployed(monkeypatch, "brokers", "h1", "h2")
     monkeypatch.setattr(session, "monitor", lambda _: SimpleNamespace(nodes=nodes))
     job = retirement.of_groups(cluster, "h2", ["brokers"], {"h2": {"broker": 1}})
     assert deleted(job, home) == {name for name in FILES if is_deleted and "rabbitmq" in name}
@@ -170,19 +168,34 @@ def test_deletes_a_broker_only_after_the_cluster_has_forgotten_it(
 
 
 @pytest.mark.parametrize(
-    ("printed", "is_deleted"),
+    ("printed", "staying", "is_deleted"),
     [
-        ("192.0.2.2 slave 192.0.2.1 6379 connect -1", True),
-        ("192.0.2.2 master 1000 192.0.2.1 6379 1000", False),
-        ("192.0.2.2 slave 192.0.2.9 6379 connected 1000", False),
-        ("192.0.2.1 slave 192.0.2.1 6379 connected 1000", False),
-        ("192.0.2.2", False),
-        ("", False),
+        ("192.0.2.2 slave 192.0.2.1 6379 connected 1000", ("h1", "h3"), True),
+        ("192.0.2.2 slave 192.0.2.1 6379 connected 1000", ("h1",), False),
+        ("192.0.2.2 master 1000 192.0.2.1 6379 1000", ("h1", "h3"), False),
+        ("192.0.2.2 slave 192.0.2.9 6379 connected 1000", ("h1", "h3"), False),
+        ("192.0.2.3 slave 192.0.2.1 6379 connected 1000", ("h1", "h3"), False),
+        ("192.0.2.2", ("h1", "h3"), False),
+        ("", ("h1", "h3"), False),
     ],
 )
-def test_deletes_only_a_replica_of_the_clusters_store(
-    cluster: Cluster, home: Path, printed: str, *, is_deleted: bool
+def test_deletes_only_a_replica_that_the_store_can_do_without(  # noqa: PLR0913 - fixtures and parameters
+    cluster: Cluster,
+    home: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    printed: str,
+    staying: tuple[str, ...],
+    *,
+    is_deleted: bool,
 ) -> None:
-    job = retirement.of_store(cluster, "h2", printed.replace(" ", "\n"))
+    was_deployed(monkeypatch, "results", "h1", "h2", "h3")
+    hosts = {
+        name: cluster.hosts["h1"].model_copy(update={"address": f"192.0.2.{name[1]}"}) for name in staying
+    }
+    cluster, job = (
+        cluster.model_copy(update={"hosts": hosts, "members": {"results": staying}}),
+        retirement.Job(),
+    )
+    retirement.delete_store(cluster, "h2", printed.replace(" ", "\n"), job)
     assert deleted(job, home) == {name for name in FILES if is_deleted and "valkey" in name}
     assert bool(job.sets) is is_deleted
