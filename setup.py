@@ -54,7 +54,7 @@ class BuildPy(build_py):
         super().run()
         if not self.editable_mode:
             copy_kit(Path(self.build_lib, "clusterkit", "_kit"))
-            # site-packages/clusterkit/runtime belongs to celery-clusterkit-runtime (docs/decisions/0048).
+            # site-packages/clusterkit/runtime belongs to celery-clusterkit-runtime (docs/architecture.md).
             Path(self.build_lib, "celery_clusterkit.pth").write_text("clusterkit/_kit/deploy\n", "ascii")
 
 

@@ -1,13 +1,11 @@
 """One step of the benchmark `history`, which prints its figures as JSON: `search|record TASKS FOLDER`.
 
-This runs in the environment of the checkout that it measures, which may be that of 1.0.0rc2.
+This runs in the environment of the checkout that it measures.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
-import importlib.util
 import json
 import statistics
 import sys
@@ -18,10 +16,10 @@ import zlib
 from pathlib import Path
 from typing import Any, Final
 
-_IS_RC2: Final = importlib.util.find_spec("clusterkit.runtime._history") is not None
-_PACKAGE: Final = "clusterkit.runtime._history" if _IS_RC2 else "clusterkit.runtime.monitor.history"
-_WRITER: Final = importlib.import_module(f"{_PACKAGE}.writer")
-_QUERIES: Final = importlib.import_module(f"{_PACKAGE}.queries")
+from clusterkit.runtime.contract import attempts
+from clusterkit.runtime.monitor.history import queries
+from clusterkit.runtime.monitor.history import writer as history_writer
+
 _NAME, _NODE, _RELEASE = "shop.tasks.pay", "default@worker-1", "20270104-101500-1a2b3c"
 #: Tasks per second, and so per transaction of the recorder.
 _RATE: Final = 100
@@ -40,15 +38,12 @@ def _events(index: int, sent: float) -> list[dict[str, Any]]:
     """Return the announcement of a task, and the events of its node."""
     call = {"name": _NAME, "queue": "default", "args": repr((_customer(index), 42)), "kwargs": "{}"}
     waited, runtime = 0.004 + index % 97 / 7_000, 0.05 + index % 89 / 700
-    received: dict[str, Any] = {}
     ended: dict[str, Any] = {"result": "'done'", "runtime": runtime}
-    if not _IS_RC2:
-        attempts = importlib.import_module("clusterkit.runtime.contract.attempts")
-        attempt = attempts.Attempt(attempts.State.RECEIVED, _NODE, _RELEASE, sent=sent)
-        received = attempt.to_event()
-        attempt.state, attempt.started, attempt.waited = attempts.State.SUCCESS, sent + waited, waited
-        attempt.runtime, attempt.cpu, attempt.memory = runtime, runtime / 5, 0 if index % 100 else 2**20
-        ended |= attempt.to_event()
+    attempt = attempts.Attempt(attempts.State.RECEIVED, _NODE, _RELEASE, sent=sent)
+    received = attempt.to_event()
+    attempt.state, attempt.started, attempt.waited = attempts.State.SUCCESS, sent + waited, waited
+    attempt.runtime, attempt.cpu, attempt.memory = runtime, runtime / 5, 0 if index % 100 else 2**20
+    ended |= attempt.to_event()
     shared = {"uuid": _task_id(index), "hostname": _NODE, "published": sent}
     return [
         shared | {"type": "task-sent", "timestamp": sent} | call,
@@ -60,7 +55,7 @@ def _events(index: int, sent: float) -> list[dict[str, Any]]:
 
 def _fill(path: Path, count: int, per_transaction: int) -> float:
     """Record ``count`` tasks. Return the CPU seconds for decoding and writing their events."""
-    writer = _WRITER.Writer(path)
+    writer = history_writer.Writer(path)
     first = time.time() - count / _RATE
     heartbeat = {"type": "worker-heartbeat", "hostname": _NODE, "release": _RELEASE}
     seconds = 0.0
@@ -86,20 +81,20 @@ def _record(count: int, folder: Path) -> dict[str, float]:
 
 
 def _search(count: int, folder: Path) -> dict[str, float]:
-    package = Path(str(_WRITER.__file__)).parent
+    package = Path(str(history_writer.__file__)).parent
     sources = Path(__file__), package / "schema.py", package / "writer.py"
     path = folder / f"{count}-{zlib.crc32(b''.join(file.read_bytes() for file in sources)):x}.db"
     if not path.exists():
         with tempfile.TemporaryDirectory(dir=folder) as directory:
             _fill(Path(directory, "file"), count, 10 * _RATE)
             Path(directory, "file").rename(path)
-    history = _QUERIES.History(path)
+    history = queries.History(path)
     figures = {"Tasks": count, "Bytes per task": path.stat().st_size / count}
     for title, sought in (("an argument", _customer), ("an id", _task_id)):
         seconds = []
         for index in range(0, count, count // _SEARCHES):
             began = time.perf_counter()
-            tasks = history.search(_QUERIES.Filter(sought(index)))
+            tasks = history.search(queries.Filter(sought(index)))
             seconds.append(time.perf_counter() - began)
             if [task.id for task in tasks] != [_task_id(index)]:
                 sys.exit(f"the search for {sought(index)} returned {tasks}")

@@ -70,7 +70,7 @@ def measure(
                 yield clone.make("destroy (s)", "cluster-destroy", "YES=yes")
                 yield clone.make("new cluster, full caches (s)", "cluster-up")
                 yield clone.idle_memory()
-                with next(clone.root.glob("tasks/**/text.py")).open("a") as file:  # it moved after 0.6.0
+                with (clone.root / "tasks/tasks/text.py").open("a") as file:
                     file.write("# edited\n")
                 yield clone.make("one-line edit (s)", "cluster-up")
             finally:

@@ -116,7 +116,7 @@ carries events. Producers and the scheduler announce their tasks on `clusterkit.
 The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
 
 A cluster named `shop` has the virtual host `shop`, and the names of its RabbitMQ users start with `shop.`, as
-in `shop.worker`. A cluster that clusterkit 0.5.0 created keeps the virtual host `/` and the names without a
+in `shop.worker`. A cluster whose vault records no virtual host has `/`, and names without a
 prefix. A deployment removes other users' permissions in that virtual host, and changes no other virtual host.
 
 Every cluster has two built-in producers, `client` and `revoker`, for scripts on the machine from which you

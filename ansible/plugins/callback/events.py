@@ -1,8 +1,13 @@
 """Ansible callback: send plays, tasks and results to the clusterkit command, as JSON lines in a named pipe.
 
 ansible-core 2.22 replaces every secret that a run has seen in all later results, also in keys and numbers.
-That would damage the data that clusterkit reads (docs/decisions/0001-inventory-model.md), so this plugin
-alone takes the original result. Ansible's output and all other callbacks stay masked.
+That would damage the data that clusterkit reads, so this plugin alone takes the original result
+(tests/upstream/ansible-blanks-out-in-all-results-what-was-once-a-password.sh). Ansible's output and all other
+callbacks stay masked.
+
+Turning the masking off would let modules' secrets reach the log. A task that saved registered results to a
+file would miss failures, and the file could outlive a killed command. Allow a new minor version of
+ansible-core only after `test_a_secret_damages_no_later_result` has passed on it.
 """
 
 from __future__ import annotations

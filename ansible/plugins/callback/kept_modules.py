@@ -6,6 +6,9 @@ into a persistent directory on the host, where Python caches the bytecode as usu
 
 The plugin relies on internals of ansible-core 2.19 to 2.22. If they have changed, it raises an error;
 Ansible then warns and continues without the cache.
+
+No setting of Ansible avoids the compilation. Shipping compiled code would triple the archives and fit only
+one Python version, and Mitogen 0.3.54 is no faster.
 """
 
 from __future__ import annotations

@@ -258,7 +258,7 @@ def prepare(home: Path, programs: Path) -> Broker:
     (inventory / "hosts.yml").write_text(HOSTS)
     (inventory / "group_vars" / "all.yml").write_text(GROUP_VARS)
     cluster = load(inventory, home)
-    secrets = generate(cluster.own_users)  # with the names of a 0.5.0 cluster, which no other live test has
+    secrets = generate(cluster.own_users)  # names without a prefix, which no other live test has
     amqp_port, distribution, management, epmd = free_ports(4)
     wanted = fitted(definitions(cluster, secrets), "3.10")  # definitions that every version accepts
     (home / "definitions.json").write_text(json.dumps(wanted))

@@ -25,7 +25,7 @@ def constants(module: ModuleType) -> set[str]:
     return {value for name, value in vars(module).items() if name.isupper() and isinstance(value, str)}
 
 
-#: Kind -> the current names, and the prefix and the remainders of the names of 0.5.0.
+#: Kind -> the current names, and the prefix and the remainders of the names that this contract version has.
 NAMES = {
     "headers": (
         constants(headers),

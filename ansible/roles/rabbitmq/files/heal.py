@@ -9,6 +9,10 @@
 
 The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
 USER and PASSWORD (for the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
+
+The mode `autoheal` is no alternative, because its minority nodes also accept messages without confirming
+them. Polling a node from outside can take a minute during a partition, and a shorter `net_ticktime` would
+drop a node that is merely busy.
 """
 
 from __future__ import annotations

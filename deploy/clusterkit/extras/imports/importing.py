@@ -2,6 +2,10 @@
 
 A message is removed from the old broker only after the cluster has confirmed its copy, and
 results come before messages. The command saves no state, so it resumes wherever it was killed.
+
+The old workers must stop first, or neither side would count all of a chord's members. A shovel or federation
+would restart delays and leave results behind. kombu's Redis consumer is not used, because it pops a message
+before recording it.
 """
 
 from __future__ import annotations

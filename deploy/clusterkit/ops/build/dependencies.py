@@ -1,4 +1,10 @@
-"""Find the files that list the app's dependencies, and export a lock file with the tool that wrote it."""
+"""Find the files that list the app's dependencies, and export a lock file with the tool that wrote it.
+
+Only that tool knows whether the lock file is stale, and what a group, an extra or a marker selects. Each tool
+is pinned in `requirements/`, because the user's own may be missing or have plugins. The locked versions are
+requirements: as preferences, they would let untested versions into a release. An export silently omits
+packages on a Python that the lock file is not for, so that range limits the release's Python.
+"""
 
 from __future__ import annotations
 

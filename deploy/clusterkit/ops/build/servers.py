@@ -1,6 +1,7 @@
 """Install RabbitMQ and Valkey without root, for a cluster that runs on this machine under supervisord.
 
-See ``docs/decisions/0019-upgrades.md``.
+A cluster keeps its servers' versions, and so gets no security updates for them until it is recreated. An
+upgrade in place would be irreversible.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Adopt the app's Celery settings where the inventory has no value."""
+"""Adopt the app's Celery settings where the inventory has no value.
+
+The settings enter the inventory's model, so that the broker's consumer timeout follows them. If only the
+worker knew them, the broker would redeliver a long task while it runs. Timeouts cover the last five sets of
+values, because old nodes may still run, and a rollback does not change the broker.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Drift detection: a shell command that lists the files a deployment leaves on a host.
 
-Comparing two listings reveals manual changes. The command is fast because it needs no Python on the host
-(``docs/decisions/0006-drift.md``).
+Comparing two listings reveals manual changes. The command is fast because it needs no Python on the host.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Generate the Prometheus and Alertmanager configuration.
 
 All `monitors` hosts raise alerts with identical labels, which Alertmanager deduplicates.
+
+`ClusterkitReceiverFails` goes to every receiver, whatever its `only`. It thus keeps failing at the broken
+receiver, which keeps it firing and the heartbeat stopped until a message is accepted. Its rule's range must
+exceed `group_interval`. A heartbeat that always fired would continue while no alert can arrive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Read hosts and their connection variables with Ansible, as for the inventory that `hosts_from` names."""
+"""Read hosts and their connection variables with Ansible, as for the inventory that `hosts_from` names.
+
+Most of Ansible's error output is dropped, because it quotes lines of scripts and variable files.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Alertmanager has no login, so it listens only on loopback. Its API does not tell what became of a
 notification, and before 0.27 its metrics do not name the receiver. The outcome is therefore read in its log.
+
+Only the log level `debug` has a line for a success, so Alertmanager runs at that level. A sender of our own
+would test another path than the alerts take. Publishing the API through nginx would need another permission,
+because the API can silence every alert.
 """
 
 from __future__ import annotations

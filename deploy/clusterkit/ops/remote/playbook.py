@@ -498,6 +498,7 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         "PATH": path,
         # Many images set these two. The first makes Python read each Ansible module byte by byte; the
         # second makes it recompile the module for each local task.
+        # tests/upstream/ansible-pipelining-reads-modules-byte-by-byte-when-python-is-unbuffered.sh
         "PYTHONUNBUFFERED": "",
         "PYTHONDONTWRITEBYTECODE": "",
         "ANSIBLE_CALLBACK_PLUGINS": str(resources.KIT / "ansible" / "plugins" / "callback"),

@@ -4,6 +4,8 @@ A loopback address, or one behind a bastion, may be another server when seen fro
 
 `register` hooks `socket.connect` in this process, for the servers' addresses only. Every client library thus
 keeps the real addresses, verifies certificates against them, and fails over as it does on a direct route.
+
+Forwarded ports would break both Sentinel's addresses and the certificate checks.
 """
 
 from __future__ import annotations

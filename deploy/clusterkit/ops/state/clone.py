@@ -1,7 +1,10 @@
-"""Keep an outdated clone from undoing what another operator has deployed (docs/decisions/0024-host-state.md).
+"""Keep an outdated clone from undoing what another operator has deployed.
 
 The inventory and the app are checked separately, and only if they differ from the deployed ones. So a clone
 that lacks only changes to the app can still roll back or undrain a host.
+
+A deployment is recorded as a commit of the default branch, plus the blobs that differ. The deployed commit
+alone would miss uncommitted changes, and refuse every clone after a squash merge.
 """
 
 from __future__ import annotations

@@ -6,6 +6,6 @@ reader can do without. Any other change needs a new `VERSION`.
 
 from typing import Final
 
-#: The release of clusterkit that last changed the contract incompatibly. An external node starts only if its
-#: wheel, its export and the cluster agree on it.
+#: The version of this format. An external node starts only if its wheel, its export and the cluster agree on
+#: it. An incompatible change raises it to the version of the release that makes the change.
 VERSION: Final = "0.5.0"

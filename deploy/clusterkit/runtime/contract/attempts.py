@@ -1,8 +1,12 @@
-"""The states of a task, and the record of one delivery of its message (docs/decisions/0037).
+"""The states of a task, and the record of one delivery of its message.
 
 An `Attempt` travels in the field `attempt` of one of Celery's own task events, so other consumers get the
 events that they know. Exactly one event of a delivery has its outcome. Times are Unix seconds on the node's
 clock. Events of stock Celery have no such field, and give an `Attempt` with fewer values.
+
+A separate event would add a third to the events of a short task, and a report from the task's own process
+would miss a killed process. An attempt lists the later steps of its workflow, because no event names a step
+that is not sent yet.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The store's records of the chords that have neither sent their body nor failed (docs/decisions/0055)."""
+"""The store's records of the chords that have neither sent their body nor failed."""
 
 from __future__ import annotations
 

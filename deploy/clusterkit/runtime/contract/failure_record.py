@@ -1,4 +1,4 @@
-"""The queue of failed tasks, and the header in which a worker describes a failure (docs/decisions/0028)."""
+"""The queue of failed tasks, and the header in which a worker describes a failure."""
 
 from __future__ import annotations
 

@@ -1,8 +1,15 @@
-"""The one masker: for events, the history, pages, the audit log and a command's output (docs/decisions/0061).
+"""The one masker: for events, the history, pages, the audit log and a command's output.
 
 A *secret* is a value whose key or parameter has a sensitive name, a URL's password, or one of the inventory's
 `secrets`. Messages and results keep the real values. A ``body`` is that of a decoded message, which starts
 with the positional and the keyword arguments. `producer export` copies this module and those that it imports.
+
+Arguments are masked where an event is built. Masking only in the recorder would leave secrets in the broker's
+events, and could not find them in an error. The header `argsrepr` stays as Celery writes it, because task
+code can read it. A text is searched in one pass, only in the part that is kept and a margin beyond the cut.
+
+The maskers of detect-secrets, Sentry and Airflow informed the list of names. None of them handles a cut, and
+an export could not carry them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Defines how the result store records that a queue is paused, so that workers do not consume from it.
 
 Workers poll the result store for pauses. A control command makes them check immediately, but does not itself
-pause a queue (docs/decisions/0030).
+pause a queue.
 """
 
 from __future__ import annotations

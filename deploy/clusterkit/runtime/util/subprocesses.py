@@ -2,7 +2,8 @@
 
 A process that runs tasks carries a *mark*, which all its descendants inherit. The mark is the soft limit
 RLIMIT_LOCKS, which Linux has ignored since 2.4.25 (getrlimit(2)). A process group would miss a subprocess
-with a new session, and an environment variable one with its own environment (docs/decisions/0017).
+with a new session, and an environment variable one with its own environment. A cgroup would need privileges
+that a container lacks.
 
 The watchdog's monitor imports this file, so import only the standard library here.
 """

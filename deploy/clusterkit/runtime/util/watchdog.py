@@ -7,6 +7,9 @@ The monitor runs this file, so import only the standard library here.
 
 systemd gets the keep-alives too (sd_notify(3)). They extend its stop timeout, and its own watchdog ends a
 node whose monitor is frozen as well.
+
+A watchdog thread could not run while C code holds the GIL, and the app may use SIGALRM. `WatchdogSec=` in the
+unit would kill a worker whose app is slow to import.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ RabbitMQ copies each dead-lettered message to a notification queue. The notifier
 calls the task's errbacks and fails its chord. Only then does the notifier acknowledge the copy, so a host
 failure loses no notification. If the store or the broker refuses a step, the notifier keeps the copy and
 tries again. A copy may arrive twice, so the result store records the handled copies.
+
+The rejecting worker could not do this for messages that expire or reach the delivery limit. The notifier is a
+process, because a thread could hold a lock while the pool forks.
 """
 
 from __future__ import annotations

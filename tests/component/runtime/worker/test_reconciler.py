@@ -216,7 +216,7 @@ def test_a_chord_that_was_sent_again_is_not_taken_for_idle(chord: Chord) -> None
     assert chord.ended == []
 
 
-@pytest.mark.skipif(versions.NEEDS_BACKPORTS, reason="needs the script of Celery 5.7, which 1.0.0rc2 runs")
+@pytest.mark.skipif(versions.NEEDS_BACKPORTS, reason="needs the chord script of Celery 5.7")
 @pytest.mark.parametrize("dies", [False, True])
 def test_shares_a_chord_with_a_node_that_keeps_no_records(chord: Chord, *, dies: bool) -> None:
     if dies:

@@ -1,6 +1,11 @@
 """Data of the role `valkey`: each result store host's files and services, and the arguments of its module.
 
 The role elects the first master among the hosts, so it runs on all of them or on none.
+
+A restarted server allows its own promotion as the user `replication`, which therefore may run `CONFIG SET`:
+an ACL cannot allow only one setting. That password is only on store hosts, beside Sentinel's, which can
+already replace a server's data. No start runs `valkey-check-aof --fix`, because it would also cut a file off
+at damage in its middle.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ def started_with_edited_file(facts: Facts) -> Iterator[Finding]:
         yield Finding(finding.what, finding.fix, seen="the checksum at its start was not the deployed one")
 
 
-@rule(Severity.WARNING, "docs/decisions/0006-drift.md")
+@rule(Severity.WARNING, "docs/howto/operate.md#check-for-risks")
 def drift(facts: Facts) -> Iterator[Finding]:
     """Report hosts whose files, packages or firewall changed since the last deployment. Needs `--drift`."""
     up = facts.cluster.command("cluster up")

@@ -2,6 +2,9 @@
 
 The safety checks before and after each restart are in tasks/restart.yml of the rabbitmq role.
 `cluster restart` and `cluster up` run the same checks.
+
+An upgrade takes only the steps that RabbitMQ supports. Hosts keep no apt source for RabbitMQ, because `apt
+upgrade` would skip these checks.
 """
 
 from __future__ import annotations

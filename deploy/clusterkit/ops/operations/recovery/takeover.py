@@ -1,6 +1,8 @@
 """Replace a cluster's CA and all of its passwords over SSH, without needing the old secrets.
 
-All services restart, which closes connections that used an old password (docs/decisions/0025-vault.md).
+All services restart, which closes connections that used an old password.
+
+The broker's users are changed with `rabbitmqctl`, because the HTTP API needs a login.
 """
 
 from __future__ import annotations

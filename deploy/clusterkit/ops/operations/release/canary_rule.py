@@ -1,6 +1,6 @@
 """Decide whether a new release runs a task worse than the old one. No effects; `canary` has those.
 
-There are three tests (docs/decisions/0031-canary.md):
+There are three tests:
 
 **Side by side.** New and old worker nodes consume the same queues at the same time, and the broker does not
 know which tasks will fail. If the release is no worse, the bad runs of a short interval are therefore spread
@@ -15,6 +15,16 @@ task has no good run on the new side and no bad run on the old side, Fisher's ex
 with the old node's latest runs.
 
 **Stuck runs** have no outcome to count. `Timing` compares their ages with the old node's run times.
+
+A fixed limit of errors cannot judge a release: many tasks always fail sometimes, and an outage affects every
+release. A comparison with only the past, or with other hosts, would blame the release for an outage or a
+host's fault. These rules follow:
+
+- One second can multiply the evidence by at most 20, because an outage never reaches both nodes at once.
+- Rates count started runs, because the first runs to finish are those that fail early.
+- Too little evidence lets the release proceed, or a quiet cluster could never get a fix.
+
+The limit of 1 % false alarms is proven only side by side. `test_canary_simulation.py` measures the rest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Refuse a release that can break a waiting call (docs/howto/release.md#change-tasks-between-releases)."""
+"""Refuse a release that can break a waiting call (docs/howto/release.md#change-tasks-between-releases).
+
+A release needs evidence that no such call is waiting. A rollback is refused only on evidence that one is,
+because it is the way out of an incident, and broken calls are kept. Task queues and delay queues are only
+counted: reading a message counts towards its delivery limit, and republishing it would reorder the queue or
+restart its delay.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Decide which worker nodes stop before their replacements start (docs/decisions/0057-stop-first.md)."""
+"""Decide which worker nodes stop before their replacements start.
+
+Stock Celery restarts a node in place, and apps rely on that. Beside the old node, a new one may fail to bind
+the app's port, or clear a folder that a running task uses. So a node stops first if the new release or a
+running one has a bootstep, or a receiver of a node's start or stop signals.
+
+Every receiver counts, unless its module is known to set up only its own process. A needless stop costs a
+pause and the canary's comparison, and is announced, whereas an overlap can give a wrong result in silence.
+Always stopping first would cost every app its canary check, and its capacity during a release.
+"""
 
 from __future__ import annotations
 

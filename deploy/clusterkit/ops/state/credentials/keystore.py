@@ -1,4 +1,4 @@
-"""Store a cluster's secrets, encrypted (docs/decisions/0025-vault.md).
+"""Store a cluster's secrets, encrypted.
 
 - `vault.yml` holds the passwords, the CA, a revision number and a random key. It is encrypted with Ansible
   Vault, and rewritten only when a password or the CA changes. For a cluster on hosts, the file is in the
@@ -8,6 +8,9 @@
   which change without a Git commit. It also has a copy of the newest `vault.yml`, used to detect and update
   an outdated clone. `sealed` is encrypted with the random key, so a compromised host can neither forge the
   file nor use it to guess the vault password. A cluster without hosts has no such file.
+
+An outdated clone is refused. Silently using the hosts' newer vault would leave Git outdated until the hosts
+were lost. Encryption is not optional, because every operation would then have two code paths.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""Compare the inventory in `hosts_from` with the deployed hosts (docs/decisions/0067-host-sources.md)."""
+"""Compare the inventory in `hosts_from` with the deployed hosts.
+
+That inventory can be slow, down or incomplete, so only `up` and `restore` apply it. Other commands use the
+deployed hosts: a rollback works while a cloud's API is down, and a release never removes a host.
+
+Playbooks get a generated `hosts.yml`. With the team's inventory, each playbook could get other hosts, and the
+team's variables could replace those of the roles. The file is not committed, because it has each operator's
+user and paths. A new clone therefore needs the source once.
+
+The hosts' record is signed with the vault's key, or a compromised broker could add itself to `workers` and
+receive the app's secrets. Without a valid signature, the record only selects among the hosts and roles that
+the source has returned. The signature does not stop a host from presenting an earlier record.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,14 @@
 """Hold the cluster lock and read the deployment state over SSH, on a majority of the broker hosts.
 
 Any two majorities have a host in common. Therefore two commands cannot both hold the lock, and every read
-reaches a host that has the latest write (``docs/decisions/0024-host-state.md``).
+reaches a host that has the latest write.
+
+Each lock holder increments a counter, and hosts refuse a lower one. A write needs a majority of both the
+recorded brokers and the inventory's. Recorded brokers count only if they have a copy, or a reinstalled host
+and an outdated one could bring back old state.
+
+The copies on other hosts serve only manual recovery, because the app could alter them. The state is not
+signed with a key from the vault, which would prevent a takeover after the vault is lost.
 """
 
 from __future__ import annotations

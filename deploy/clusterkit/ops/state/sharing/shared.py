@@ -80,7 +80,7 @@ def pull(cluster: Cluster) -> None:
     queues and concurrency depend on the state.
 
     Raises:
-        PreflightError: the cluster was last changed by a newer clusterkit, or by one before 1.0.0rc2.
+        PreflightError: the cluster was last changed by a newer clusterkit, or by one that is too old.
     """
     if not cluster.on_hosts or cluster.state_dir in _held:
         return

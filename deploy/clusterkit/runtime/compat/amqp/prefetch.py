@@ -3,6 +3,10 @@
 `TaskConsumer` also replaces a consumer that RabbitMQ 4.3 has cancelled because one message exceeded the
 consumer timeout. Only that message is requeued, whereas Celery 5.7 would reconnect and rerun all running
 tasks.
+
+A quorum queue's consumer cannot change its count, so this class adds and cancels consumers, whose counts add
+up. Replacing the consumer would leave the worker with up to twice its count, and restarting it with the same
+tag makes RabbitMQ 3.10.8 close the connection.
 """
 
 from __future__ import annotations

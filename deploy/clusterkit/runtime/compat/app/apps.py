@@ -186,7 +186,8 @@ def load_configuration(app: Celery) -> None:
     """Load the configuration of ``app`` unless it is loaded, and raise whatever its modules raise.
 
     Celery 5.7 loads it during the first read of a setting. It then mistakes a KeyError, such as that of
-    `os.environ["SECRET_KEY"]`, for a missing setting. `Settings.finalize` discards that error too.
+    `os.environ["SECRET_KEY"]`, for a missing setting. `Settings.finalize` discards that error too
+    (tests/upstream/celery-ignores-a-configuration-that-raises-keyerror.sh).
     """
     if isinstance(app.conf.changes, PendingConfiguration):
         app._finalize_pending_conf()

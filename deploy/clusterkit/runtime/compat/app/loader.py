@@ -3,6 +3,9 @@
 `producer export` copies this file and those it imports into a package, next to a generated module `settings`.
 It runs in programs that have only Celery, so it may import only the files in `plain_celery._COPIED`. No
 clusterkit process imports it.
+
+A broker URL alone could neither enable confirms nor name a Sentinel master. The producer would also need
+permissions that let it delete queues and control workers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the stacks and memory sizes of prefork processes, from the main process (docs/decisions/0047).
+"""Reads the stacks and memory sizes of prefork processes, from the main process.
 
 Each pool process has an idle helper thread, which replies with a task's stack. It cannot while C code holds
 the GIL.

@@ -1,7 +1,10 @@
-"""Reads the stack of a task that runs in this process, from another thread (docs/decisions/0047).
+"""Reads the stack of a task that runs in this process, from another thread.
 
 The reader holds the GIL, so it needs no signal. A task is found by the frame of its tracer, and therefore
 costs nothing until somebody asks.
+
+`faulthandler` needs no GIL, but can crash the task (cpython #116008). py-spy needs permission to trace
+processes, and sees neither waiting greenlets nor coroutines.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ its own retries, and drops the connection after an error. Otherwise py-amqp woul
 the confirm of the next message, which the broker may never have received.
 
 Exports for stock Celery have a copy of this module, so it imports only modules that they have too.
+
+Failing at once on `connection.blocked` would turn an alarm of one second into errors. Workers and the
+scheduler have no deadline, because their retries and chord callbacks would be lost.
 """
 
 from __future__ import annotations

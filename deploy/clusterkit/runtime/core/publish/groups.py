@@ -4,6 +4,8 @@ The wait for the confirms moves to the end of the group. The pipeline uses a sec
 of Celery's pooled producer. Celery builds each message, so signals, routers and stamps work as for a single
 call. Only if no code of the app would run for it, a member that differs from the previous ones just in its
 id and arguments is copied from a template (`Maker`).
+
+Members are never read ahead, because their generator may block.
 """
 
 from __future__ import annotations

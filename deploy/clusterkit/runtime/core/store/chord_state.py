@@ -1,8 +1,15 @@
-"""The state of one chord in the result store, and the atomic steps that change it (docs/decisions/0055).
+"""The state of one chord in the result store, and the atomic steps that change it.
 
 A chord is *open* while it counts, *due* once its count is complete or it has a recorded error, and *closed*
 once its body or its error callbacks are sent. The outcomes of a due chord never change. Celery's keys keep
 their meaning, because nodes of two versions share a chord during a release.
+
+An error that is not among the outcomes, such as a refused body, is recorded before the error callbacks run.
+Only the first claim may record one: a later process cannot know whether the body was sent. A claim lasts
+while its process lives. With a fixed lifetime, the reconciler would send the body again for as long as the
+broker blocks the first publish.
+
+A chord has no record until a header task has finished, and none at all in an app's own backend.
 """
 
 from __future__ import annotations
@@ -134,7 +141,7 @@ LEAVE, ASK, IDLE = range(3)
 #: Seconds between two checks of an idle chord whose tasks may still run.
 _RECHECK: Final = 60
 #: The next request is ARGV[5] seconds later. ARGV[6] is the `worker.reconciler.Activity` of the cluster.
-#: Without a size or a count, a node of 1.0.0rc2 has closed the chord, or it has expired or started again.
+#: Without a size or a count, Celery's own code has closed the chord, or it has expired or started again.
 RECONCILE: Final = f"""{_SHARED}
 local since = redis.call('ZMSCORE', index, group)[1]
 if not since or tonumber(since) > now() then return {LEAVE} end

@@ -1,4 +1,4 @@
-"""A semaphore in the result store for each `concurrency_key` or `unique_key` value (docs/decisions/0030).
+"""A semaphore in the result store for each `concurrency_key` or `unique_key` value.
 
 A running task holds a lease, which expires unless its worker renews it. A task that gets no lease is delayed
 in the broker, and requests a lease again when it returns to a worker. The Lua scripts use these terms:

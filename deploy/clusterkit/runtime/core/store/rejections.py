@@ -1,7 +1,9 @@
 """Records in the result store why a worker rejected a message, for `failed list` to show.
 
-RabbitMQ records only that a message was rejected, and a worker cannot attach a reason (docs/decisions/0010).
+RabbitMQ records only that a message was rejected, and a worker cannot attach a reason.
 Writing must not stall the worker's main process, so it has a short timeout, backoff and a rate limit.
+
+Republishing the message with the reason in a header would block during a memory alarm.
 """
 
 from __future__ import annotations

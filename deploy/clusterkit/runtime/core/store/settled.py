@@ -2,7 +2,7 @@
 
 When the broker dead-letters a message, clusterkit stores a failure as the task's result. But clusterkit can
 learn of that event late, or more than once. This module therefore records in the result store which events
-are "settled": the failure has been stored, or the message has been resent (docs/decisions/0010).
+are "settled": the failure has been stored, or the message has been resent.
 """
 
 from __future__ import annotations

@@ -24,6 +24,8 @@ These need no stand-in:
 
 Headers may hold secrets. They are stored only in the record of an open chord, which no producer can read, and
 in the stand-in's arguments, which its ``argsrepr`` hides.
+
+Sending the header task's own `task_prerun` again instead would make the app record a run that never happened.
 """
 
 from __future__ import annotations

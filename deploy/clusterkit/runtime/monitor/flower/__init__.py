@@ -2,6 +2,11 @@
 
 The pages are rendered on the server and have no inline script or style sheet, so they need no exception in
 the proxy's content security policy. Tornado's templates escape every value.
+
+They read RabbitMQ's statistics, the history, and the reports that workers and the scheduler write to the
+result store. Inspecting the workers for each view would let every open page slow every worker. Flower imports
+neither the app nor the inventory, so the scheduler sends a periodic task on its behalf. The charts use
+uPlot's release files, because the chart libraries on PyPI are far larger.
 """
 
 from __future__ import annotations

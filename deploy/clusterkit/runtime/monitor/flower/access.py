@@ -1,4 +1,13 @@
-"""Checks the login and its role on every route: Flower's own, and those of the kit (docs/decisions/0058)."""
+"""Checks the login and its role on every route: Flower's own, and those of the kit.
+
+A viewer may use only GET and HEAD, so a new page is protected without code of its own. A page whose GET must
+be restricted sets `is_restricted`. A second, read-only Flower for viewers would hold an administrator's
+password, and so be no boundary. nginx has no passwords, and asks Flower about each request for Prometheus, so
+a login ends everywhere at once.
+
+Single sign-on is left to a proxy, because Flower's OAuth handlers know no roles. Only a request with the
+proxy's password may name a person. Its address proves nothing: on a host, every request comes from nginx.
+"""
 
 from __future__ import annotations
 

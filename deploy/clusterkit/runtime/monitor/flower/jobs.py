@@ -1,6 +1,10 @@
-"""Retries or drops the messages of failed tasks in the background (docs/decisions/0060).
+"""Retries or drops the messages of failed tasks in the background.
 
 The history says which tasks are meant. Only a job reads the queues, to find the messages of those tasks.
+
+AMQP cannot read part of a queue, and a read excludes other readers and counts as a delivery of each message.
+A confirmation fixes its tasks in Flower's memory, since their ids may not fit in a form. It keeps the time at
+which each failed message was sent, so a task that was retried meanwhile and has failed again stays.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The recorder's queue in RabbitMQ, which drops its oldest events when it is full (docs/decisions/0049)."""
+"""The recorder's queue in RabbitMQ, which drops its oldest events when it is full.
+
+The history may have gaps, but must never cost a task anything. So this is a classic queue: a quorum queue's
+events would share the write-ahead log that confirms tasks. A stream would show gaps exactly, but Amazon MQ
+has no streams, and their replicas would need care whenever a broker joins or leaves.
+"""
 
 from __future__ import annotations
 

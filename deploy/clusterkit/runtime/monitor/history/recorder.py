@@ -1,4 +1,7 @@
-"""Moves events from RabbitMQ into the history. A message is acknowledged after its events are committed."""
+"""Moves events from RabbitMQ into the history. A message is acknowledged after its events are committed.
+
+The recorder is a thread of Flower. A service of its own would need another process on every kind of cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""The history's tables, and the conversion between a task and its row (docs/decisions/0049).
+"""The history's tables, and the conversion between a task and its row.
 
 A row is small because it holds a UUID as 16 bytes, a state and a recurring text as a number, and a time as
 its distance from `updated`. SQLite stores a small integer in few bytes, and 0, 1 and NULL in none.
+
+The table `labels` has the recurring texts. It is bounded and never pruned, because finding an unused label
+would read every task. A unique index of task ids would rewrite a page for each random id. The ids are words
+in the full-text index instead, and the single writer keeps them unique.
 """
 
 # ruff: noqa: S608 - statements are built from constants, and all values are parameters

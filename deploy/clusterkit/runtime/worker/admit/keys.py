@@ -6,6 +6,9 @@ renews the leases, so they do not expire even if a task blocks its pool process.
 
 The worker normally requests the lease when the pool has room for the task. With the `threads` pool, which
 queues tasks internally, the worker requests the lease as soon as the message arrives.
+
+Deduplicating in the producer would drop calls if it crashed before publishing, or if its clock were behind.
+The options have the prefix `clusterkit_`, or an app's own attribute `debounce` would start to skip calls.
 """
 
 from __future__ import annotations

@@ -2,12 +2,14 @@
 
 The worker reads the list of paused queues from the result store before it starts consuming, on a control
 command, and every 10 s. It must return prefetched messages without requeuing them, because each requeue
-counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apart (docs/decisions/0030):
+counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apart:
 
 1. Keep the queue's tasks in memory instead of starting them. Deliveries stop when the prefetch limit is
    reached or the queue is empty.
 2. Cancel the queue's consumers. No message is in transit by now, so the broker has none to requeue.
 3. Publish copies of the kept messages to the queue, and acknowledge the originals.
+
+Pausing by revoking a permission would stop the worker's other queues too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The admission step: asks a list of policies whether a task runs, is delayed in the broker or is held."""
+"""The admission step: asks a list of policies whether a task runs, is delayed in the broker or is held.
+
+Tasks that waited long in the worker would fill its prefetch count and delay unrelated tasks, and a requeue
+counts towards the delivery limit. So a task is republished with its estimated wait, and checked again on
+arrival. A fixed delay would republish the whole backlog again and again, and a strict order would start only
+one task a second, because delays are whole seconds.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,10 @@ batch is stopped when a task runs long, before every control command, and when t
 dies, the connection is lost or the worker shuts down.
 
 A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`).
+
+With a flag instead of tokens, a task could be both started and reassigned. Each result is stored at once, or
+a long task would delay earlier results. A broker connection in each pool process is no faster, and a task
+could block its heartbeats.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 #: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
-#: idles for about a millisecond between batches, which was too much at 90 % load with 0.02 (decision 15).
+#: idles for about a millisecond between batches, which is too much at 90 % load with 0.02.
 SPAN: Final = 0.05
 #: A task takes the fast path if the busy pool would finish one every so many seconds, or more often. At lower
 #: rates the main process has time to parse the messages while tasks run, which starts them sooner: with two

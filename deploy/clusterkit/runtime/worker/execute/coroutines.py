@@ -1,4 +1,4 @@
-"""Runs `async def` tasks (docs/howto/pools.md#write-async-tasks, docs/decisions/0011).
+"""Runs `async def` tasks (docs/howto/pools.md#write-async-tasks).
 
 Celery's tracer runs in a process or thread of the pool, as for any task. Only the coroutine runs on the
 process's event loop, and the tracer waits for it. Signal receivers, task handlers and result writes may

@@ -1,7 +1,12 @@
-"""Collects the last lines that each running task logs (docs/decisions/0061).
+"""Collects the last lines that each running task logs.
 
 Each log handler's `format` is wrapped, to see what the handler is about to write. Celery turns printed text
 into log records. A context variable tells concurrent tasks apart.
+
+Text that the app's filters or formatters drop or redact thus stays out of the history. A record factory or a
+filter would see it too early. A handler of our own would make `logging.basicConfig` do nothing, and miss
+loggers that do not propagate. A killed process loses its lines, because writing each one to shared memory
+would slow every successful task.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Exports a span for each task to an OpenTelemetry collector (`traces` in the inventory).
 
-This module does not use OpenTelemetry's Celery instrumentation (docs/decisions/0020). The OpenTelemetry
-packages are installed only on clusters that set `traces`.
+This module does not use OpenTelemetry's Celery instrumentation, which slows bulk publishing tenfold. The
+OpenTelemetry packages are installed only on clusters that set `traces`.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ tasks of a minute each need 5 slots.
 
 As in Kubernetes' Horizontal Pod Autoscaler, one increase is limited to doubling the pool or adding 4 slots,
 whichever is more. The pool shrinks only to the highest concurrency that was needed recently.
+
+The run time is the median, because one long task would distort the mean. Celery's autoscaler always
+prefetches for its maximum concurrency, even while other hosts are idle. No service adds hosts, because it
+would need the CA's key, cloud credentials and root access.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
-"""Keeps a node alive while a task blocks its event loop, and reports the task (docs/decisions/0017).
+"""Keeps a node alive while a task blocks its event loop, and reports the task.
 
 On gevent and eventlet, a call that does not yield stops all of the worker's timers. A thread of the operating
 system then sends the watchdog's keep-alives and the broker's heartbeats, and renews the tasks' leases. The
 thread must not use `logging` or the worker's store clients: their locks and sockets belong to the greenlets.
+
+No thread runs while C code holds the GIL. One key, `watchdog_timeout`, therefore sets the watchdog, the
+heartbeats and the leases together. Without heartbeats, the tasks of a lost host would wait for TCP's
+timeouts, which can take hours.
 """
 
 from __future__ import annotations

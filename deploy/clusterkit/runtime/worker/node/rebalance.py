@@ -2,7 +2,9 @@
 
 On quorum queues the prefetch count applies to each queue. A worker that is busy with long tasks from one
 queue still prefetches from the others, and those tasks would wait while another worker is idle. The worker
-requeues them, and stops consuming from their queue until a running task finishes (docs/decisions/0014).
+requeues them, and stops consuming from their queue until a running task finishes.
+
+Each requeue counts towards `delivery_limit`, so a message is requeued only a few times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Writes a worker's task counters and pool usage (`contract.counters`) and periodic runs to the store."""
+"""Writes a worker's task counters and pool usage (`contract.counters`) and periodic runs to the store.
+
+A metrics port on each worker would need a firewall rule, a certificate and a password.
+"""
 
 from __future__ import annotations
 

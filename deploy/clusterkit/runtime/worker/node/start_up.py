@@ -1,6 +1,8 @@
 """Reports the errors of the receivers of a node's start-up signals in ``inspect stats``.
 
 Celery only logs such an error, and starts the node without whatever the receiver was to set up.
+
+The error does not fail a deployment, because stock Celery runs such a node too.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ Every message that Celery can run is accepted: fields may be missing or null, un
 app, and clients in other languages may send ``[]`` for an empty object. Harmless type errors are corrected.
 Sources: Celery's message protocol (docs.celeryq.dev, internals/protocol, versions 1 and 2), and what Celery
 5.7 reads in ``worker/request.py``, ``worker/strategy.py``, ``app/task.py:Context`` and ``app/trace.py``.
+
+pydantic is not used, because its version could conflict with the app's.
 """
 
 from __future__ import annotations

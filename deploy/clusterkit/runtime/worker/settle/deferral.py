@@ -1,8 +1,12 @@
-"""Defers a message whose sender has a task or a parameter that this node lacks (docs/decisions/0043).
+"""Defers a message whose sender has a task or a parameter that this node lacks.
 
 The node compares the message's `parameters.HEADER` with its own tasks on arrival, before any of their code
 runs. It checks the whole workflow, because Celery checks and routes the next step with the local code. The
 message returns to its queue through the delay queues, until its delays add up to `unknown_task_timeout`.
+
+The message is then dead-lettered, not run: an old task may swallow `dry_run=True` in `**kwargs`. A
+`TypeError` is no evidence of another release, because it comes after decorators have run, and any mistake
+raises it. A queue for each release would strand messages after a rollback.
 """
 
 from __future__ import annotations

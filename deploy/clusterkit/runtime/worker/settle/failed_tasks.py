@@ -4,10 +4,14 @@ The worker's main process publishes the copy, because only that process has the 
 background thread or greenlet waits until the broker confirms the copy, then acknowledges the original.
 
 If the broker does not accept the copy, as when the queue is full, the original is dead-lettered, which works
-even during an alarm. It is never requeued, so the task does not run again by itself (docs/decisions/0028).
+even during an alarm. It is never requeued, so the task does not run again by itself.
 
 The same thread publishes the copies of deferred tasks (`deferral`). It does not wait for room in a full
 queue, which would delay the failures behind that copy: the original is requeued instead.
+
+Dead-lettering every failure would lose its traceback, and the result store would hold every failure in
+memory. Dropping the oldest copy of a full queue would lose the only message that can be retried. The wait for
+a confirm is limited, because it would fill the prefetch count during a memory alarm.
 """
 
 from __future__ import annotations

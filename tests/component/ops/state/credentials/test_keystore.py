@@ -183,7 +183,7 @@ def test_a_reset_needs_no_old_password_and_locks_out_old_clones(
             command(second)
 
 
-@pytest.mark.parametrize("own_vhost", [True, False], ids=["new", "from 0.5.0"])
+@pytest.mark.parametrize("own_vhost", [True, False], ids=["own vhost", "default vhost"])
 def test_names_survive_a_new_clone_and_a_reset_without_the_vault(
     inventory: Inventory, own_vhost: bool
 ) -> None:

@@ -89,10 +89,10 @@ def test_a_row_keeps_every_field(
         assert ids(history, **{field: value}) == [task_id], field
 
 
-def test_a_task_takes_less_than_half_of_the_bytes_of_rc2(path: Path) -> None:
+def test_a_task_takes_less_than_297_bytes(path: Path) -> None:
     calls = (run(str(uuid.uuid4()), THEN + n / 100, args=f"('customer{n}', 42)") for n in range(5_000))
     record(path, itertools.chain.from_iterable(calls))
-    assert path.stat().st_size / 5_000 < 595 / 2
+    assert path.stat().st_size / 5_000 < 297
 
 
 ARGUMENTS = [

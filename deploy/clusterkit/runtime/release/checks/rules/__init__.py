@@ -1,4 +1,9 @@
-"""The rules of the compatibility report. Each is a pure function of a cluster and an app's manifest."""
+"""The rules of the compatibility report. Each is a pure function of a cluster and an app's manifest.
+
+The rules run outside the app's process, or a rollback would bring back old rules. A rule is needed only if
+the trial on throwaway servers would not show its problem, or if it refuses an inventory's mistake before any
+change. A finding is accepted as a whole: accepting it for each task would let a rename stop a deployment.
+"""
 
 from __future__ import annotations
 
