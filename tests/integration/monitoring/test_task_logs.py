@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import random
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,13 +20,15 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import arguments, submit_many
-from clusterkit.runtime.contract import notices
+from clusterkit.runtime.contract import masking, notices
 from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.util import watchdog
 from tests.support.clients import browser
 from tests.support.clusters import everypool
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.inputs import planted
 
 pytestmark = [pytest.mark.live_services("flower"), pytest.mark.gate]
 LIVE = everypool.LIVE | {"masked_keys": ["iban"]}
@@ -45,10 +49,10 @@ def web(cluster: LiveCluster) -> Iterator[httpx.Client]:
         yield viewer
 
 
-def start(workers: Workers, pool: str, concurrency: int) -> str:
+def start(workers: Workers, pool: str, concurrency: int, **variables: str) -> str:
     options = f"--pool={pool.replace('asyncio', 'custom')}", f"--concurrency={concurrency}", "--task-events"
     name = workers.launch(
-        ENTRY, *options, CLUSTERKIT_APP="loggingapp:app", CLUSTERKIT_RELEASE="bad", **ASYNCIO
+        ENTRY, *options, CLUSTERKIT_APP="loggingapp:app", CLUSTERKIT_RELEASE="bad", **ASYNCIO, **variables
     )
     workers.wait_until_ready(name)
     return name
@@ -150,6 +154,72 @@ def test_a_masked_value_is_in_no_event_no_page_and_not_in_the_history(
     assert all("trying ***" in texts[name] for name in ("events", "history"))
     leaks = {name: re.findall(".{0,200}s3cret", text)[:3] for name, text in texts.items() if "s3cret" in text}
     assert not leaks, json.dumps(leaks, indent=1)
+
+
+#: The characters that are kept of the start of a text (a failed task's error, Celery's result, the history's
+#: error, half a traceback), and of its end (the log, half a traceback).
+CUTS = ((1_000, 0), (1_024, 0), (2_000, 0), (8_192, 0), (0, 4_096), (0, 8_192))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_no_part_of_a_planted_secret_is_shown_and_a_search_finds_other_values(
+    app: Celery, cluster: LiveCluster, workers: Workers, web: httpx.Client, pool: str
+) -> None:
+    generator = random.Random(f"{os.environ.get('TEST_SEED')} {pool}")  # noqa: S311 - test data
+    variables = {name: planted.secret(generator, 30) for name in ("PLANTED", "FETCHED")}
+    start(workers, pool, 2, **variables, **{masking.VARIABLE: "PLANTED"})
+    cases = [
+        (place, ending, cut)
+        for place in ("argument", "url", "nested", "variable", "fetched")
+        for ending in ("fails", "returns")
+        for cut in (CUTS if ending == "fails" else CUTS[1:3])
+    ]
+    labels = {}
+    with Connection(cluster.file("operator").broker_url) as connection:
+        channel = connection.channel()
+        queue = channel.queue_declare(exclusive=True).queue
+        for exchange in (notices.EXCHANGE, notices.TRUSTED_EXCHANGE):
+            channel.queue_bind(queue, exchange, "task.#")
+        for number, (place, ending, cut) in enumerate(cases):
+            password, in_url, key = (planted.secret(generator, 30) for _ in range(3))
+            padding = [size - generator.randrange(50, 90) if size else 10_000 for size in cut]
+            label = f"{ending}{pool}{number}x"
+            args = [label, password, f"postgres://app:{in_url}@db/shop"]
+            options = {"account": {"api_key": key, "note": "x" * generator.randrange(3_000) + password}}
+            kwargs = {**options, "place": place, "padding": padding}
+            labels[app.send_task("plant", args, kwargs, queue="default").id] = label
+        for task_id, label in labels.items():
+            ended(web, task_id, "FAILURE" if label.startswith("fails") else "SUCCESS")
+            assert task_id in web.get(f"tasks?search={label}").text
+        events = "".join(str(each.body) for each in iter(lambda: channel.basic_get(queue, no_ack=True), None))
+
+    paths = ["tasks", "tasks?state=failed", "api/tasks", "api/workers"]
+    paths += [f"{page}/{task_id}" for task_id in labels for page in ("task", "api/task/info")]
+    files = (cluster.home / "flower/state").glob(f"{schema.FILE}*")
+    texts = {
+        "events": events,
+        "history": "".join(file.read_bytes().decode("latin-1") for file in files),
+        "failed list": cluster.make("failed-list", "LIMIT=100", "JSON=1").stdout,
+        "failed show": cluster.make("failed-show", f"ID={list(labels)[3]}", "JSON=1").stdout,
+        "task show": cluster.make("task-show", f"ID={list(labels)[3]}").stdout,
+        **{path: web.get(path).raise_for_status().text for path in paths},
+    }
+    assert all("postgres://app:***@db" in texts[name] for name in ("events", "history", "failed list"))
+    assert not planted.leaks(texts), json.dumps(planted.leaks(texts), indent=1)
+
+
+def test_an_error_that_quotes_200_000_tokens_ends_one_run_and_no_node(
+    app: Celery, workers: Workers, web: httpx.Client
+) -> None:
+    node = start(workers, "prefork", 1, **{watchdog.VARIABLE: "40"})  # the default of a deployed node
+    devices = [{"id": number, "device_token": f"Zq1Zq2{number:026}"} for number in range(200_000)]
+    task_id = app.send_task("push", [devices], queue="default", ignore_result=True).id
+    task = ended(web, task_id, "FAILURE")
+    assert app.send_task("login", ["returns"], queue="default").get(timeout=WAIT_TIMEOUT) == " None"
+    assert workers.nodes[node].poll() is None
+    assert (workers.folder / "runs").read_text() == "."
+    assert task["error"].startswith("ValueError(\"bad input: ['***', '***', ")
+    assert not planted.leaks({"page": web.get(f"task/{task_id}").text, "data": json.dumps(task)})
 
 
 def test_two_clicks_lead_from_the_overview_to_a_failures_log_lines(
