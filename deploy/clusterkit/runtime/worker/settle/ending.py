@@ -83,7 +83,8 @@ def end(request: EndingRequest, ending: Ending) -> None:
         _add_missing_event(ending)
     for fields in ending.events.values():
         for name in fields.keys() & _TEXTS:
-            fields[name] = fields[name] and request.masked(str(fields[name]))
+            mask = request.masked_result if name == "result" else request.masked
+            fields[name] = fields[name] and mask(str(fields[name]))
     request.has_ended = request.has_ended or bool(ending.events)
     has_message = ending.fate == "acknowledge" or request.is_orphan or not request.task.acks_late
     is_kept = ending.has_failed and has_message and is_first and failed_tasks.is_wanted(request, ending.error)
@@ -236,6 +237,10 @@ class EndingRequest(BaseRequest):
         if text not in self._masked:  # the event, the attempt and the failed task's record repeat an error
             self._masked[text] = size_limits.masked(text, self._secrets)
         return self._masked[text]
+
+    def masked_result(self, text: str) -> str:
+        """Return the ``text`` of a result masked. Celery has already cut it."""
+        return masking.masked(text, self._secrets)
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[Ending]:

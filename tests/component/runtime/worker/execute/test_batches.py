@@ -363,10 +363,10 @@ MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batc
 #: The modules that measure a run, end its delivery and describe its attempt.
 MESSAGE_PATH |= {"runs", "ending", "attempts"}
 #: Those that find the secrets in its arguments.
-MESSAGE_PATH |= {"masking", "parameters"}
+MESSAGE_PATH |= {"masking", "parameters", "secret_patterns"}
 
 
-def test_a_parsed_message_crosses_at_most_fourteen_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_fifteen_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")
