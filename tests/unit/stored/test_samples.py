@@ -216,7 +216,7 @@ def test_loads_the_dumps(sample, live):
     assert (dead.name, dead.task) == (IDS["dead"], "tasks.nobody.knows")
 
 
-def test_reads_the_records_of_the_result_store(sample, live):
+def test_reads_the_records_of_the_result_store(sample, live, tmp_path):
     stored = json.loads((sample("contract-0.5.0") / "store.json").read_text())
     with session.store(live.model) as store:
         writers = {
@@ -232,6 +232,9 @@ def test_reads_the_records_of_the_result_store(sample, live):
         assert pauses.read(store, ["io"])["io"].reason == "upgrade"
         failed = task_info.describe(store, live.file("operator"), IDS["failed"])
         assert (failed["state"], failed["args"]) == ("FAILURE", "('out of stock',)")
+        history = record(tmp_path / "history.db", gaps=[(1, 2, "clusterkit was upgraded")])
+        waiting = task_info.describe(store, live.file("operator"), IDS["waiting"], history)
+        assert waiting["notes"][-1].endswith("gap in the history: clusterkit was upgraded.")
     with backup._result_store(live.model) as store:
         _, remind = schedule.read(store)
     definition = json.loads(remind.fields["definition"], cls=RedBeatJSONDecoder)

@@ -151,6 +151,8 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         notes += [f"Its {pause}." for pause in pauses.read(store, [queue]).values()]
     if history and task.updated and task.state in FINAL and not result.status and history.gaps(task.updated):
         notes.append("The history has a later gap, so it is unknown whether the task was sent again.")
+    if history and not (task.updated or result.status) and (gaps := history.gaps()):
+        notes.append(f"The task may have been sent during a gap in the history: {gaps[-1].reason}.")
     if history and 0 < task.updated <= history.coverage().pruned:
         notes.append("Other tasks of this age were deleted, so its parent and children may be missing.")
     if is_unmatched:
