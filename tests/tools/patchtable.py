@@ -7,19 +7,19 @@ from pathlib import Path
 from clusterkit.runtime.compat.registry import PATCHES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery-workarounds.md"
+EXTENSIONS = Path(__file__).with_name("extensions.md")
 _HEADER = """\
 # Patches to Celery and other libraries
 
-These monkey patches complement the [extensions](celery-extensions.md). A process fails at start-up if a
-library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only the app
-launcher. "Producer" includes workers; "consumer" excludes
-stock workers.
+This page lists clusterkit's monkey patches and [extensions](#extensions), for maintainers. A process fails at
+start-up if a library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only
+the app launcher. "Producer" includes workers; "consumer" excludes stock workers.
 
-A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned versions: it fails once the
-bug is fixed. Delete a patch when no supported version needs it.
+A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned versions and run
+`make test-upstream`: it fails once the bug is fixed. Delete a patch when no supported version needs it.
 
-`make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py` and
-`tests/tools/patchtable.py`.
+`make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py`,
+`tests/tools/patchtable.py` and `tests/tools/extensions.md`.
 
 ## In the runtime library
 
@@ -59,8 +59,8 @@ if another library has replaced it. |
 
 | Target | Purpose | If the target has changed |
 | --- | --- | --- |
-| `_CachedModule.dump`, and the folder `ansiballz_cache` | [Keep the modules' archives]\
-(decisions/0022-module-cache.md) between runs. | Skipped with a warning. |
+| `_CachedModule.dump`, and the folder `ansiballz_cache` | Keep the modules' archives between runs. | \
+Skipped with a warning. |
 | Ansible's `__init__.py` in each archive | Added code unpacks the archive on the host, so that Python \
 caches its bytecode. It runs as the module's user, usually root. | The task fails. |
 | `PlaybookCLI.ask_passwords` | A subclass loads common plugins before Ansible forks. | Skipped with a \
@@ -109,7 +109,7 @@ def document() -> str:
         evidence = ", ".join(map(_link, patch.evidence))
         cells = (patch.fixes, patch.versions, roles, f"`{patch.function}`", evidence, f"`{patch.test}`")
         rows.append(f"| {' | '.join(cells)} |\n")
-    return _HEADER + "".join(rows) + OTHERS
+    return _HEADER + "".join(rows) + OTHERS + "\n" + EXTENSIONS.read_text(encoding="utf-8")
 
 
 if __name__ == "__main__":

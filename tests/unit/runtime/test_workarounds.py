@@ -1,4 +1,4 @@
-"""The registry of patches, and the two pages that list clusterkit's changes to Celery."""
+"""The registry of patches, and the page that lists clusterkit's changes to Celery."""
 
 from __future__ import annotations
 
@@ -74,16 +74,16 @@ def test_the_page_lists_the_patches_outside_the_registry() -> None:
     assert [name for name in sorted(names) if f"`{name}`" not in patchtable.OTHERS] == []
 
 
-def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]) -> None:
-    page = (ROOT / "docs" / "celery-extensions.md").read_text()
+def test_extensions_name_modules_and_tests_that_exist(test_names: set[str]) -> None:
+    page = patchtable.EXTENSIONS.read_text()
     assert [path for path in re.findall(r"`([\w/]+\.py)`", page) if not (RUNTIME / path).exists()] == []
     assert set(re.findall(r"`(test_\w+)`", page)) - test_names == set()
     assert set(re.findall(r"`(tests/upstream/.+?)`", page)) - SCRIPTS == set()
 
 
 def test_each_upstream_bug_is_fixed_or_listed_with_its_version_and_workaround() -> None:
-    fixes = patchtable.PAGE.read_text() + (ROOT / "docs" / "celery-extensions.md").read_text()
-    page = (ROOT / "docs" / "upstream-defects.md").read_text()
+    fixes = patchtable.PAGE.read_text()
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
     listed = re.findall(
         r"^\| [^|]*\d\.\d[^|]* \| [^|]+ \| [^|]+ \| `(tests/upstream/.+?)` \|$", page, re.MULTILINE
     )
@@ -93,10 +93,11 @@ def test_each_upstream_bug_is_fixed_or_listed_with_its_version_and_workaround() 
 
 
 def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:
-    page = (ROOT / "docs" / "celery-extensions.md").read_text()
+    page = patchtable.EXTENSIONS.read_text()
     tables = re.findall(r"^\| (?!Call \|).+\n\| ---.+\n((?:\|.+\n)+)", page, re.MULTILINE)
     problems = [row.split("|")[1].strip() for table in tables for row in table.splitlines()]
-    evidence = r"\[([\w-]+)#(\d+)\]\(https://github\.com/[\w-]+/\1/issues/\2\)|`tests/upstream/.+?`|[†‡]"
+    evidence = r"\[([\w-]+)#(\d+)\]\(https://github\.com/[\w-]+/\1/issues/\2\)|`tests/upstream/.+?`|†"
+    assert problems
     assert [problem for problem in problems if not re.search(evidence, problem)] == []
 
 
