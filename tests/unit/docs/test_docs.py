@@ -139,7 +139,9 @@ def test_the_manual_stays_short() -> None:
 
 def test_every_guide_that_the_product_names_exists() -> None:
     """A message spells a page from the root. A docstring of a generated reference links from that page."""
-    pattern = r"(\bdocs/(howto/|reference/|decisions/)[a-z0-9.-]*|(\bdocs/|\]\([./a-z]*)[a-z-]+\.md)(#[a-z0-9_-]+)?"
+    pattern = (
+        r"(\bdocs/(howto/|reference/|decisions/)[a-z0-9.-]*|(\bdocs/|\]\([./a-z]*)[a-z-]+\.md)(#[a-z0-9_-]+)?"
+    )
     folders = ["ansible", "clients", "compose", "deploy", "tasks", ":!*.md"]
     named = subprocess.check_output(["git", "grep", "-hoE", pattern, "--", *folders], cwd=ROOT, text=True)
     wrong = []

@@ -121,7 +121,8 @@ def past_limit(file: Path, text: str | bytes) -> Problem | None:
         elif values > MAX_VALUES:
             message = f"has more than {MAX_VALUES:,} values, if each alias counts as what it stands for"
         if message:
-            return Problem(Position(file, event.start_mark.line + 1), (), message)
+            mark = event.start_mark
+            return Problem(Position(file, mark.line + 1 if mark else 0), (), message)
     return None
 
 

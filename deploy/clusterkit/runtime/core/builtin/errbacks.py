@@ -71,8 +71,8 @@ def register(app: Celery, guard: Callable[[Any, Any, Any], Any] | None = None) -
                 raise MissingContextError(f"the error callbacks of task {failed.id} did not run: {obstacle}")
             if failed.errbacks:
                 internals.call_errbacks(app.backend, failed, failure)
-            if SIGNAL in request and failed.task in app.tasks:
-                _signal_failure(app.tasks[failed.task], failed, failure)
+            if SIGNAL in request and request.get("task") in app.tasks:
+                _signal_failure(app.tasks[request["task"]], failed, failure)
 
 
 def with_task_headers(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
