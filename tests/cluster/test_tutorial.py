@@ -26,7 +26,8 @@ ISOLATION = {
 
 @pytest.mark.long
 def test_the_tutorial_leads_from_a_clone_to_an_app_on_three_hosts(tmp_path: Path) -> None:
-    blocks = checkout.BLOCKS.findall((ROOT / "docs/tutorial.md").read_text(encoding="utf-8"))
+    _quickstart, steps = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8").split("\n## 1. ")
+    blocks = checkout.BLOCKS.findall(steps)
     script = "".join(f"{commands}echo '{END}'\n" for commands, _ in blocks)
     for old, new in ISOLATION.items():
         assert old in script

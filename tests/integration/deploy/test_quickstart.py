@@ -25,7 +25,8 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_every_command_works_and_prints_what_is_shown(folder: Path) -> None:
-    blocks = checkout.BLOCKS.findall((ROOT / "docs/tutorial.md").read_text(encoding="utf-8"))
+    quickstart, _steps = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8").split("\n## 1. ")
+    blocks = checkout.BLOCKS.findall(quickstart)
     assert blocks
     for commands, expected in blocks:
         output = ""
