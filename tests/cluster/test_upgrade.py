@@ -28,10 +28,7 @@ CLIENTS = ROOT / "tests/support/clients"
 PRODUCER = "producers: [{name: web, schedule: true, revoke: true}]\n"
 VERSION = "releases/current/venv/bin/python -c 'import clusterkit.runtime as kit; print(kit.__version__)'"
 #: What `task show` says about the task itself, as opposed to advice and the present time.
-SHOWN = (
-    *("name", "state", "queue", "args", "kwargs", "result", "error", "traceback"),
-    *("sent", "due", "parent", "attempts", "workflow"),
-)
+SHOWN = "name queue args kwargs result error traceback sent due parent attempts".split()  # noqa: SIM905
 
 
 @dataclass
@@ -88,6 +85,9 @@ def stored(clone, ids):
     entries = {entry["name"]: entry for entry in clone.json("schedule list")["entries"]}
     return {
         "history": {name: {key: task[key] for key in SHOWN} for name, task in tasks.items()},
+        # A restart of a broker leaves a gap, after which a waiting task's state is only "last seen".
+        "states": {name: task["last_seen"] or task["label"] for name, task in tasks.items()},
+        "workflows": {name: [step["id"] for step in task["workflow"]] for name, task in tasks.items()},
         "search": [task["id"] for task in clone.json("task search stock")["tasks"]],
         "failed": clone.json("failed list")["failed"],
         "traceback": clone.json(f"failed show {ids['failed']}"),
