@@ -26,7 +26,7 @@ def test_variables_have_the_role_prefix_and_internal_ones_two_underscores(role: 
 
 
 def test_the_reference_lists_every_role() -> None:
-    page = (ANSIBLE.parent / "docs/howto/hosts.md").read_text(encoding="utf-8")
+    page = (ANSIBLE / "README.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)) == NAMES
 
 
