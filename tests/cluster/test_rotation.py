@@ -47,7 +47,7 @@ print(json.dumps([number, failures]))
 
 def blocks(title: str) -> list[list[str]]:
     """Return the commands of each code block in the guide's section ``title``."""
-    section = (ROOT / "docs/howto/backup.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/howto/backup.md").read_text().split(f"\n### {title}\n")[1].split("\n##")[0]
     return [block.splitlines() for block in re.findall("```sh\n(.+?)```", section, re.DOTALL)]
 
 
