@@ -1,4 +1,4 @@
-"""The commands of docs/howto/backup.md#replace-certificates-and-passwords on the shared lab, with a producer and two replicas at work."""
+"""The rotations of docs/howto/backup.md on the shared lab, with a producer and two replicas at work."""
 
 from __future__ import annotations
 
