@@ -196,7 +196,7 @@ def _inventory() -> str:
         "\n## Keys of each `worker_nodes` entry\n",
         _table(WorkerNode),
         "\n## Keys of a `concurrency` range\n",
-        "If `concurrency` is a range, the worker node [scales itself](../howto/queues.md#scale-and-configure-worker-nodes) within it.\n",
+        "If `concurrency` is a range, the worker node [scales itself](../howto/queues.md) within it.\n",
         _table(Sizes),
         "\n## Keys of each `secrets` entry\n",
         "Set one of `file`, `variable` and `command`. The secret is read again on every deployment.\n",
@@ -248,7 +248,7 @@ def _one_line(text: str | None) -> str:
 _METRICS = f"""\
 # Metrics
 
-The cluster [exports these metrics to Prometheus](../howto/alerts.md#monitor-a-cluster-with-metrics). Times are in seconds.
+The cluster [exports these metrics to Prometheus](../howto/alerts.md). Times are in seconds.
 
 - The `node` label names a worker node as `name@host`, such as `cpu@h4`.
 - The `worker` label names the process that currently runs a node. During a deployment, a node's old and new
@@ -371,7 +371,7 @@ def _port_rows() -> Iterator[tuple[str, ...]]:
 _FINDINGS: Final = """\
 # Findings
 
-[`clusterkit check`](../howto/bring-your-own-app.md#check-your-app), every deployment and `clusterkit-worker check` report these findings.
+[`clusterkit check`](../howto/bring-your-own-app.md), every deployment and `clusterkit-worker check` report these findings.
 An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
 stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
 say so. `make reference` generates this page from `deploy/clusterkit/runtime/release/checks/rules/`.

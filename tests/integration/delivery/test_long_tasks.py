@@ -1,4 +1,4 @@
-"""The example of docs/howto/tasks.md#long-tasks skips no item when its worker is replaced, and then killed."""
+"""The example of docs/howto/tasks.md skips no item when its worker is replaced, and then killed."""
 
 from __future__ import annotations
 

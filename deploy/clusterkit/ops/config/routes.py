@@ -68,4 +68,4 @@ def ignored_priorities(urgent: list[str], version: str) -> list[str]:
     if capabilities.of(version).priorities:
         return []
     what = f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"
-    return [f"{what}; use a separate queue and worker node for urgent tasks: docs/howto/queues.md#scale-and-configure-worker-nodes"]
+    return [f"{what}; use a separate queue and worker node for urgent tasks: docs/howto/queues.md"]

@@ -84,7 +84,9 @@ def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
 
 def _advice(cluster: Cluster, host: str, name: str, what: str) -> str:
     if "the task history" in what:
-        return "no task depends on the history, and the recorder resumes by itself; see docs/reference/pages.md#the-task-history"
+        return (
+            "no task depends on the history, and the recorder resumes by itself; see docs/reference/pages.md"
+        )
     if name == "valkey":  # `cluster restart` would stop at the master
         logs = cluster.command("cluster logs", "--service", name)
         return (

@@ -103,7 +103,7 @@ def require_eager_imports() -> None:
             "lazy imports are on for the whole process, so Celery would miss tasks and signal handlers,"
             " including its built-in tasks",
             next_step="remove PYTHON_LAZY_IMPORTS=all, -X lazy_imports=all or sys.set_lazy_imports();"
-            " use `lazy import` for single modules (docs/howto/bring-your-own-app.md#choose-the-apps-python-version)",
+            " use `lazy import` for single modules (docs/howto/bring-your-own-app.md)",
         )
 
 

@@ -205,7 +205,7 @@ def _check_tasks(app: Celery, defects: _Defects) -> None:
             defects.add(
                 "options",
                 [f"task {name} has an invalid {async_tasks.RUN_RETURNS}: {returns!r}"],
-                f"use {async_tasks.RESULT!r} or {async_tasks.COROUTINE!r}; see docs/howto/pools.md#write-async-tasks",
+                f"use {async_tasks.RESULT!r} or {async_tasks.COROUTINE!r}; see docs/howto/pools.md",
             )
         elif not versions.DEGRADED and async_tasks.is_async(task) and not async_tasks.is_replaceable(task):
             defects.add("early_tasks", [name])

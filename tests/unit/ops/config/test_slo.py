@@ -1,4 +1,4 @@
-"""The queries in docs/howto/alerts.md#monitor-a-cluster-with-metrics, on metrics that meet each objective 90 % of the time."""
+"""The queries in docs/howto/alerts.md, on metrics that meet each objective 90 % of the time."""
 
 from __future__ import annotations
 

@@ -155,7 +155,8 @@ class Settings(Model):
     """Commands to run with each release, such as a database migration."""
 
     canary: Annotated[Canary, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
-    """How a rollout [checks a new release](../howto/release.md#stop-a-bad-release-at-the-canary) before it stops the old worker nodes."""
+    """How a rollout [checks a new release](../howto/release.md#stop-a-bad-release-at-the-canary) before it
+    stops the old worker nodes."""
 
     service_backend: Backend = "systemd"
     """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,
@@ -262,11 +263,13 @@ class Settings(Model):
 
     result_memory: StorageSize | None = None
     """Size of the result store, such as `1500M`. A full store evicts nothing, so the workers wait. The
-    default [follows the smallest store host](../howto/sizing.md#the-size-of-the-result-store). Needs no restart."""
+    default [follows the smallest store host](../howto/sizing.md#the-size-of-the-result-store). Needs no
+    restart."""
 
     unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
-    """Seconds for which a message [waits for another release](../howto/release.md#change-tasks-between-releases) if its sender has a
-    task or a parameter that the worker node lacks. With 0, nodes treat it as stock Celery does."""
+    """Seconds for which a message [waits for another
+    release](../howto/release.md#change-tasks-between-releases) if its sender has a task or a parameter that
+    the worker node lacks. With 0, nodes treat it as stock Celery does."""
 
     defer_calls_by_name: bool = False
     """Also defer a call whose sender knows only the task's name, if a worker node lacks the task or a
@@ -356,7 +359,8 @@ class Settings(Model):
 
     prometheus_disk: StorageSize | None = None
     """Disk space for Prometheus's 30 days of metrics, such as `20G`. Beyond it, the oldest are deleted. The
-    default [follows each monitor's disk](../howto/sizing.md#monitoring-and-logs). Requires `prometheus: true`."""
+    default [follows each monitor's disk](../howto/sizing.md#monitoring-and-logs). Requires `prometheus:
+    true`."""
 
     alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """Receivers of alerts; requires `prometheus: true`. Without a receiver, no alert is sent."""
@@ -381,9 +385,9 @@ class Settings(Model):
     systemd."""
 
     valkey_settings: ValkeySettings = Field(default={})
-    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the result store's `valkey.conf`, such as
-    `io-threads: 4`. A list repeats the setting. A change restarts the stores, one at a time. Not with
-    Compose."""
+    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the result store's
+    `valkey.conf`, such as `io-threads: 4`. A list repeats the setting. A change restarts the stores, one at a
+    time. Not with Compose."""
 
     accepted_findings: FindingIds = ()
     """The ids of the [findings](findings.md) of `clusterkit check` that you accept, such as
@@ -398,8 +402,8 @@ class Settings(Model):
     ignored_advisories: tuple[Annotated[str, Field(pattern=r"^CVE-\d{4}-\d+$")], ...] = Field(
         default=(), strict=False
     )
-    """[Security advisories](../howto/brokers.md#run-servers-without-known-vulnerabilities) to stop warning about, such as `CVE-2026-66079`, because
-    your package has the fix or you accept the risk."""
+    """[Security advisories](../howto/brokers.md#run-servers-without-known-vulnerabilities) to stop warning
+    about, such as `CVE-2026-66079`, because your package has the fix or you accept the risk."""
 
     allow_untested: bool = False
     """Allow a RabbitMQ version newer than any that clusterkit was tested with."""

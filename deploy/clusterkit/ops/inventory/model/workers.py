@@ -210,8 +210,8 @@ class WorkerNode(Model):
     auto` means one process per GPU. Requires systemd."""
 
     unit_settings: UnitSettings = Field(default={})
-    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the section `[Service]` of the node's unit, such
-    as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
+    """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the section `[Service]` of the
+    node's unit, such as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
 
     stop_first: bool | None = None
     """[Stop the old node](../howto/release.md#stop-the-old-node-first) before its replacement starts. The

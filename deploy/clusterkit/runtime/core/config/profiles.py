@@ -73,7 +73,7 @@ def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
 PROFILES: Final[dict[Name, Profile]] = {
     # Prefetches more only while tasks are short, so that no task waits behind a long one.
     "default": Profile(prefetch_multiplier=1, time_limit=None, batch=128),
-    # Measurements: docs/howto/queues.md#tune-worker-speed. The consumer timeout must cover all of a slot's prefetched tasks.
+    # The consumer timeout must cover all of a slot's prefetched tasks.
     "throughput": Profile(prefetch_multiplier=60, time_limit=60, batch=128, log_tasks=False),
     "long-tasks": Profile(prefetch_multiplier=1, time_limit=86_400),
 }

@@ -1,8 +1,9 @@
 """Validates the task options for concurrency limits, unique tasks, debouncing and shared rate limits.
 
 These options apply to the calls that have the same key, a string that is built from a call's arguments
-(docs/howto/tasks.md#limit-concurrency-rates-and-duplicates). On a task, each option's name starts with `PREFIX`: Celery stores options as class
-attributes, which cannot be told apart from the app's own attributes in any other way.
+(docs/howto/tasks.md#limit-concurrency-rates-and-duplicates). On a task, each option's name starts with
+`PREFIX`: Celery stores options as class attributes, which cannot be told apart from the app's own attributes
+in any other way.
 """
 
 from __future__ import annotations
@@ -182,7 +183,7 @@ def _refuse(problems: Iterable[str]) -> None:
     if lines := list(problems):
         raise BadInputError(
             "\n  ".join(["these tasks have invalid options:", *lines]),
-            next_step="correct the options in the tasks' decorators; see docs/howto/tasks.md#limit-concurrency-rates-and-duplicates",
+            next_step="correct the options in the tasks' decorators; see docs/howto/tasks.md",
         )
 
 

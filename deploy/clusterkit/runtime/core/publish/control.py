@@ -141,7 +141,7 @@ class Control(celery.app.control.Control):
                 raise NotAllowedError(
                     f"broker user {live.userid!r} may not send control commands ({command})",
                     next_step="connect with the credentials file operator.json, which is next to client.json;"
-                    " to revoke tasks, revoker.json is enough (docs/howto/producers.md#revoke-and-abort-tasks)",
+                    " to revoke tasks, revoker.json is enough (docs/howto/producers.md)",
                 ) from error
 
     @contextlib.contextmanager

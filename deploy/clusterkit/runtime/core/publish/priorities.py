@@ -42,6 +42,6 @@ def without(head: bytes) -> bytes:
 def _warn(version: str) -> None:
     warnings.warn(
         f"the priority of a task is ignored: quorum queues have no priorities in RabbitMQ {version} (4.0 has"
-        " two, 4.3 has 32). Give urgent tasks their own queue and worker node (docs/howto/queues.md#scale-and-configure-worker-nodes)",
+        " two, 4.3 has 32). Give urgent tasks their own queue and worker node (docs/howto/queues.md)",
         stacklevel=2,
     )

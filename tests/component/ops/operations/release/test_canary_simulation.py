@@ -1,4 +1,4 @@
-"""Simulated releases over many run times and rates. docs/howto/release.md#stop-a-bad-release-at-the-canary summarizes the results."""
+"""Simulated releases over many run times and rates. docs/howto/release.md summarizes the results."""
 
 # ruff: noqa: S311, T201
 

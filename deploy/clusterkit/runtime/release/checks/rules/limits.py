@@ -76,8 +76,8 @@ def soft_limit_unreached(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 def pool_ignores_time_limits(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """As on stock Celery, only prefork raises `SoftTimeLimitExceeded`, and gevent has only the hard limit.
 
-    Both limits apply to an [`async def` task](../howto/pools.md#write-async-tasks). A limit that a caller passes to
-    `apply_async` is ignored in the same way, but the check cannot see it.
+    Both limits apply to an [`async def` task](../howto/pools.md#write-async-tasks). A limit that a caller
+    passes to `apply_async` is ignored in the same way, but the check cannot see it.
     """
     settings, options = manifest.get("settings", {}), manifest.get("options", {})
     for task in review.required_tasks(options.keys() - manifest.get("async", {}).keys()):

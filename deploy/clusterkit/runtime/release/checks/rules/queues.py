@@ -14,7 +14,11 @@ if TYPE_CHECKING:
     from clusterkit.runtime.release.checks.findings import Cluster
 
 
-@rule("error", "these tasks have no single queue", fix="route each task to one queue (docs/howto/queues.md#route-tasks-to-queues)")
+@rule(
+    "error",
+    "these tasks have no single queue",
+    fix="route each task to one queue (docs/howto/queues.md#add-a-queue-and-route-a-task-to-it)",
+)
 def unroutable_task(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """The route leads to several queues, to none, or to a `Broadcast` queue."""
     return defect(manifest, "routes")
@@ -68,10 +72,10 @@ def unknown_queue_in_call(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     "error",
     "gevent and eventlet cannot run these async tasks",
     fix="set `pool: asyncio` for the node, or route the tasks to another queue. If their class runs them"
-    ' itself in `__call__`, set `clusterkit_run_returns = "coroutine"` in the class: docs/howto/pools.md#write-async-tasks',
+    ' itself in `__call__`, set `clusterkit_run_returns = "coroutine"` in the class: docs/howto/pools.md',
 )
 def async_on_greenlets(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """An [`async def` task](../howto/pools.md#write-async-tasks) needs an event loop, which greenlets cannot share."""
+    """An [`async def` task](../howto/pools.md) needs an event loop, which greenlets cannot share."""
     for task, routed in manifest.get("async", {}).items():
         queue = routed or review.default_queue(cluster, manifest)
         for node in cluster.worker_nodes:

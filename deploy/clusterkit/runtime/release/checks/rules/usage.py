@@ -104,7 +104,7 @@ def replaced_loader(cluster: Cluster, _: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "these calls raise an error, because a task may not inspect the workers",
-    fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/tasks.md#limit-concurrency-rates-and-duplicates",
+    fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/tasks.md",
 )
 def inspect_in_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Workers answer control commands, but cannot send them. Only calls in a task's own body are found."""
