@@ -57,7 +57,6 @@ WORKLOADS = {
 SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
-PAGE = ROOT / "docs" / "benchmarks.md"
 IMAGES = ROOT / "docs" / "images"
 
 
@@ -290,14 +289,13 @@ def keep(found: dict[str, Any], directory: Path) -> None:
 
 
 def write(table: Table, there: dict[str, str]) -> None:
-    """Write a table, its chart and the machine description to docs/performance.md#benchmarks."""
+    """Write a table, its chart and the machine description to docs/performance.md, if it has that table."""
     picture = IMAGES / f"bench-{table.bench}.svg"
-    picture.write_text(report.svg(table), encoding="utf-8")
     *rows, method = report.markdown(table, f"images/{picture.name}").split("\n")
     wrap = functools.partial(textwrap.fill, width=120, break_on_hyphens=False)
     text = "\n".join([*rows, wrap(method), "", wrap(machine.measured(there))])
-    page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(report.between_marks(page, table.bench, text), encoding="utf-8")
+    if report.update_page(table.bench, text):
+        picture.write_text(report.svg(table), encoding="utf-8")
 
 
 if __name__ == "__main__":
