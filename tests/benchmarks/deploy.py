@@ -25,7 +25,6 @@ from tests.benchmarks import machine, report
 from tests.benchmarks.processes import MeasureError
 
 _LAB: Final = "bench-deploy"
-_PAGE: Final = ROOT / "docs" / "benchmarks.md"
 _INVENTORY: Final = ROOT / "deploy" / "clusters" / _LAB
 
 
@@ -47,7 +46,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="make bench-deploy", description=__doc__)
     parser.add_argument("hosts", nargs="*", type=int, default=[4, 16])
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
-    parser.add_argument("--write", action="store_true", help=f"write {_PAGE.relative_to(ROOT)}")
+    parser.add_argument(
+        "--write", action="store_true", help="update its table in docs/performance.md, if any"
+    )
     options = parser.parse_args()
     console, errors = Console(), Console(stderr=True)
     found: Costs = {}
@@ -157,12 +158,11 @@ def _rows(found: Costs) -> list[list[str]]:
 
 
 def write(found: Costs) -> None:
-    """Write the table to docs/performance.md#benchmarks."""
+    """Replace the table in docs/performance.md, if that page has one."""
     heading, *rows = _rows(found)
     lines = [f"| {' | '.join(row)} |" for row in (heading, ["---", *["---:"] * (len(heading) - 1)], *rows)]
     lines += ["", machine.measured(machine.hardware(ROOT))]
-    page = report.between_marks(_PAGE.read_text(encoding="utf-8"), "deploy", "\n".join(lines))
-    _PAGE.write_text(page, encoding="utf-8")
+    report.update_page("deploy", "\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections.abc import Callable
 from html import escape
 from typing import Final
 
 from rich.table import Table as RichTable
 
+from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.tables import new_table
 from tests.benchmarks.samples import Row, Table
 
+PAGE: Final = ROOT / "docs" / "performance.md"
 _WIDTH, _LEFT, _RIGHT = 760, 190, 90
 _BAR, _GAP, _TOP, _PANEL = 18, 8, 44, 40
 #: Colours that are readable on both light and dark backgrounds.
@@ -140,6 +143,17 @@ def _bars(
 
 
 _MARK: Final = "<!-- {word} of bench {name}: written by make bench WRITE=1 -->"
+
+
+def update_page(name: str, text: str) -> bool:
+    """Replace the table of the benchmark ``name`` in `PAGE` with ``text``. Return whether it has one."""
+    page = PAGE.read_text(encoding="utf-8")
+    start = _MARK.format(word="start", name=name)
+    if start not in page:
+        sys.stderr.write(f"Nothing was written, because {PAGE.name} has no table that starts with {start}\n")
+        return False
+    PAGE.write_text(between_marks(page, name, text), encoding="utf-8")
+    return True
 
 
 def between_marks(page: str, name: str, text: str) -> str:

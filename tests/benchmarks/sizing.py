@@ -1,14 +1,10 @@
-"""Writes the results of the benchmarks `soak` and `replicas` into the guide on sizing."""
+"""Writes the results of the benchmarks `soak` and `replicas` into the performance page."""
 
 from __future__ import annotations
 
 import textwrap
-from typing import Final
 
-from clusterkit.ops.cli.options import ROOT
 from tests.benchmarks import machine, report
-
-PAGE: Final = ROOT / "docs" / "howto" / "sizing.md"
 
 
 def table(heading: list[str], rows: list[list[str]]) -> str:
@@ -23,5 +19,4 @@ def table(heading: list[str], rows: list[list[str]]) -> str:
 def write(name: str, text: str, hardware: dict[str, str]) -> None:
     """Replace the results of the benchmark ``name`` with ``text`` and a line about the machine."""
     caption = textwrap.fill(machine.measured(hardware), width=120, break_on_hyphens=False)
-    page = report.between_marks(PAGE.read_text(encoding="utf-8"), name, f"\n{text}\n\n{caption}")
-    PAGE.write_text(page, encoding="utf-8")
+    report.update_page(name, f"\n{text}\n\n{caption}")

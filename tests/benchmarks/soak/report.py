@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import shutil
+import textwrap
 from collections import Counter, defaultdict
 from html import escape
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Final
 
 from rich.console import Console
 
-from tests.benchmarks import sizing
+from tests.benchmarks import report, sizing
 from tests.benchmarks.soak.record import Record, Sample, Step
 
 PICTURE: Final = "bench-soak.svg"
@@ -21,6 +22,8 @@ _WIDTH, _HEIGHT, _PLOT_WIDTH, _PLOT_HEIGHT = 240, 120, 180, 70
 _COLUMNS: Final = 4
 _LEGEND_HEIGHT: Final = 44
 _MARKED: Final = ("Backlog", "First release", "Second release", "Restart of the store")
+#: The steps that the performance page shows. It also shows any step that has failed.
+_PUBLISHED: Final = ("All tasks", *_MARKED, "Ledger", "History")
 #: The table's columns, as shares of the finished tasks. The first three are between the two releases.
 _SHARES: Final = (0.35, 0.55, 0.75, 1.0)
 
@@ -29,16 +32,28 @@ Lines = dict[int, list[tuple[float, float]]]
 
 
 def publish(record: Record, *, write: bool) -> str:
-    """Save the plots in ``record``, and return the tables. With ``write``, put both into the guide."""
+    """Save the plots in ``record``, and return the tables. With ``write``, put a summary into the docs."""
     steps = record.steps()
     samples = record.samples()
     (record.directory / PICTURE).write_text(svg(samples, steps), encoding="utf-8")
     text = "\n\n".join([_steps(steps), _growth(samples), _cpu(samples)])
     if write:
-        shutil.copy(record.directory / PICTURE, sizing.PAGE.parents[1] / "images")
-        picture = f"![Memory and open files of each process, and disk use, over time](../images/{PICTURE})"
-        sizing.write("soak", f"{text}\n\n{picture}", record.machine())
+        shutil.copy(record.directory / PICTURE, report.PAGE.parent / "images")
+        picture = f"![Memory and open files of each process, and disk use, over time](images/{PICTURE})"
+        published = [step for step in steps if step.name in _PUBLISHED or not step.passed]
+        sizing.write("soak", "\n\n".join([_steps(published), _peaks(samples), picture]), record.machine())
     return text
+
+
+def _peaks(samples: list[Sample]) -> str:
+    memory, disk = [], []
+    for title, values in _totals(samples).items():
+        if title.endswith(": memory, MiB"):
+            memory.append(f"{title.partition(':')[0]} {max(values):,.0f}")
+        elif title.startswith("disk, "):
+            disk.append(f"{title.removeprefix('disk, ').partition(':')[0]} {max(values):,.0f}")
+    text = f"Peak memory in MiB: {', '.join(memory)}. Peak disk use in MiB: {', '.join(disk)}."
+    return textwrap.fill(text, width=120, break_on_hyphens=False)
 
 
 def _steps(steps: list[Step]) -> str:
@@ -58,11 +73,17 @@ def _values(sample: Sample) -> list[tuple[str, int, float]]:
     return values + [(f"disk, {name}: MiB", 0, size) for name, size in sample.disk.items()]
 
 
-def _growth(samples: list[Sample]) -> str:
+def _totals(samples: list[Sample]) -> dict[str, list[float]]:
+    """Return each quantity's value in each sample, summed over a service's processes."""
     totals: dict[str, list[float]] = defaultdict(lambda: [0.0] * len(samples))
     for index, sample in enumerate(samples):
         for title, _, value in _values(sample):
             totals[title][index] += value
+    return totals
+
+
+def _growth(samples: list[Sample]) -> str:
+    totals = _totals(samples)
     shown = [
         next(index for index, sample in enumerate(samples) if sample.finished >= share * samples[-1].finished)
         for share in (0, *_SHARES)
@@ -150,7 +171,7 @@ def main() -> None:
     """Report on a saved run."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="the run's directory in .cluster/")
-    parser.add_argument("--write", action="store_true", help="update docs/howto/sizing.md and its picture")
+    parser.add_argument("--write", action="store_true", help="update docs/performance.md and its picture")
     options = parser.parse_args()
     record = Record(options.directory)
     if not (record.directory / "samples.jsonl").is_file() or not record.samples():

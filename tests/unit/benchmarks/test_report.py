@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import xml.etree.ElementTree as ET
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -80,6 +81,20 @@ def test_replaces_only_the_text_between_markers() -> None:
     end = "<!-- end of bench x: written by make bench WRITE=1 -->"
     page = f"before\n{start}\nold\n{end}\nafter\n"
     assert report.between_marks(page, "x", "new") == f"before\n{start}\nnew\n{end}\nafter\n"
+
+
+def test_writes_only_a_benchmark_that_has_a_table_on_the_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = report.PAGE.read_text()
+    page = tmp_path / "performance.md"
+    page.write_text(before)
+    monkeypatch.setattr(report, "PAGE", page)
+    assert not report.update_page("unlisted", "new figures")
+    assert page.read_text() == before
+    assert "Nothing was written" in capsys.readouterr().err
+    assert report.update_page("replicas", "new figures")
+    assert "-->\nnew figures\n<!-- end of bench replicas" in page.read_text()
 
 
 def test_rejects_page_without_markers() -> None:

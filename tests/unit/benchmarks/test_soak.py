@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks import sizing
+from tests.benchmarks.report import PAGE
 from tests.benchmarks.soak import report
 from tests.benchmarks.soak.app.soakapp import RECORD, result_of
 from tests.benchmarks.soak.ledger import FAILURES, PLAIN, Batch, Ledger, Runs
@@ -36,19 +36,19 @@ def test_finds_missing_and_wrong_results(tmp_path: Path) -> None:
         assert list(Ledger(app).wrong_results(Batch(FAILURES, range(4), str))) == ["0", "1", "3"]
 
 
-def test_writes_a_saved_run_into_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("howto", "images"):
-        (tmp_path / name).mkdir()
-    monkeypatch.setattr(sizing, "PAGE", Path(shutil.copy(sizing.PAGE, tmp_path / "howto")))
+def test_writes_a_saved_run_into_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "images").mkdir()
+    page = Path(shutil.copy(PAGE, tmp_path))
+    monkeypatch.setattr("tests.benchmarks.report.PAGE", page)
     record = Record(tmp_path / "run")
     record.begin({"date": "2026-01-02"})
     for index, (pid, cpu) in enumerate([(7, 10), (7, 14), (8, 3)]):  # a release replaces the process
         process = {"service": "worker", "pid": pid, "memory": 50 + index, "files": 9, "cpu": cpu}
         record.add(Sample(5 * index, 2_000, 1_000 * index, [process], {"log": 1}))
     record.add(Step("First release", 6, 2, passed=False, outcome="two\nlines"))
-    report.publish(Record(record.directory), write=True)
-    page = sizing.PAGE.read_text()
-    assert "| First release | 2.00 | **Failed:** two lines |" in page
-    assert "| worker: memory, MiB | 50 | 51 | 52 | 52 | 52 | 52 |" in page
-    assert "| CPU ms per task | 2.00 | 2.00 |" in page
+    printed = report.publish(Record(record.directory), write=True)
+    assert "| First release | 2.00 | **Failed:** two lines |" in page.read_text()
+    assert "Peak memory in MiB: worker 52. Peak disk use in MiB: log 1." in page.read_text()
+    assert "| worker: memory, MiB | 50 | 51 | 52 | 52 | 52 | 52 |" in printed
+    assert "| CPU ms per task | 2.00 | 2.00 |" in printed
     assert "worker: open files" in (tmp_path / "images" / report.PICTURE).read_text()

@@ -122,7 +122,7 @@ def test_no_message_or_guide_uses_a_make_alias(texts: dict[str, str]) -> None:
         for name, text in texts.items()
         if name not in ALIASES
         for line in text.splitlines()
-        if alias.search(line) or (variable.search(line) and not name.startswith("docs/benchmarks"))
+        if alias.search(line) or (variable.search(line) and not name.startswith("docs/performance"))
     ]
     assert found == []
 
