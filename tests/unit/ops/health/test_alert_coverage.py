@@ -1,4 +1,4 @@
-"""The table in docs/howto/operate.md#health-checks has a row for each problem that the status can report."""
+"""Each problem that the status can report has an alert, or is listed in the guide as having none."""
 
 from __future__ import annotations
 
@@ -14,9 +14,48 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PACKAGE = ROOT / "deploy" / "clusterkit"
-PAGE = ROOT / "docs" / "reference" / "status.md"
-#: A row: the problem, a comment that names the function that reports it, and the alert or the reason.
-ROW = re.compile(r"^\| .+ <!-- ([\w.]+) --> \| (.+) \|$", re.MULTILINE)
+PAGE = ROOT / "docs" / "howto" / "operate.md"
+#: A line for each problem with an alert: the function that reports it, and the alerts for it or its effect.
+ALERTED = """
+problems.of_unreachable SourceMissing
+health.of_broker BrokerAlarm
+health.of_broker BrokerAlarm
+health.of_broker BrokerMissing
+health.of_broker BrokerMissing
+health.of_broker BrokerMissing QueueReplicasDown
+queue_problems.of_members QueueReplicasDown
+queue_problems.of_members QueueReplicasDown
+queue_problems.of_missing_replicas QueueReplicasDown
+health.of_queues QueueWithoutConsumer WorkerNodeMissing
+health.of_queues DeadLetters WorkerNodeMissing
+health._of_length QueueNearlyFull
+health.of_stalls QueueStalled
+health.of_failed_tasks FailedTasksNearlyFull
+store_problems.of_damage SourceMissing StoreReplicaMissing
+store_problems._finding StoreNearlyFull
+store_problems.for_status StoreReplicaMissing SchedulerMissing WorkerNodeMissing
+jobs._replica StoreReplicaMissing
+problems.of_node WorkerNodeMissing
+hang_problems.of_silent_node QueueStalled WorkerNodeMissing
+problems.of_pauses SourceMissing WorkerNodeMissing
+schedule_problems.check SchedulerMissing
+schedule_problems.check SchedulerMissing
+schedule_problems.check SchedulerMissing
+jobs._scheduler SchedulerMissing
+health.of_chords ChordOverdue
+health.of_chords ChordOverdue
+health.of_schedule PeriodicTaskMissed
+problems.of_services BrokerMissing StoreReplicaMissing WorkerNodeMissing MetricsMissing MonitorMissing
+jobs._exporter SourceMissing
+jobs._scraped MetricsMissing MonitorMissing
+receivers.of_receivers ReceiverFails
+jobs._proxy SourceMissing
+problems.of_disks DiskFull BrokerAlarm
+certificates.problems CertificateExpiring
+certificates.problems CertificateExpiring
+certificates.problems CertificateExpiring
+problems.of_skipped WorkerNodeMissing
+""".strip().splitlines()
 #: How the parameters of a service's check begin.
 SERVICE_CHECKS = ("self, host: str, _", "self, host: str, name", "self, *_")
 
@@ -45,16 +84,19 @@ def sources() -> Iterator[str]:
                     yield name
 
 
-def test_each_problem_has_a_row() -> None:
-    rows = Counter(source for source, _ in ROW.findall(PAGE.read_text()))
+def test_each_problem_has_an_alert_or_is_listed_without_one() -> None:
+    # In the guide, a comment after each item names the functions that report it.
+    comments = re.findall(r"<!-- ([\w.,]+) -->", PAGE.read_text())
+    listed = Counter(source for comment in comments for source in comment.split(","))
+    known = listed + Counter(line.split()[0] for line in ALERTED)
     reported = Counter(sources())
-    assert not reported - rows, f"add a row with an alert, or 'None: REASON', to {PAGE}"
-    assert not rows - reported, f"these functions report fewer problems than {PAGE} lists"
+    assert not reported - known, f"add these to ALERTED, or to 'Problems without an alert' in {PAGE}"
+    assert not known - reported, "these functions report fewer problems than are listed"
 
 
-def test_each_row_names_an_existing_alert_or_a_reason() -> None:
-    existing = set(re.findall(r"^## (Clusterkit\w+)$", (ROOT / alerts.PAGE).read_text(), re.MULTILINE))
-    for source, cover in ROW.findall(PAGE.read_text()):
-        named = set(re.findall(r"`(Clusterkit\w+)`", cover))
-        assert named <= existing, source
-        assert named or re.match(r"None: \w+ \w+", cover), source
+def test_each_named_alert_exists() -> None:
+    existing = set(re.findall(r"^## Clusterkit(\w+)$", (ROOT / alerts.PAGE).read_text(), re.MULTILINE))
+    for line in ALERTED:
+        source, *named = line.split()
+        assert named, source
+        assert set(named) <= existing, source
