@@ -371,7 +371,8 @@ def _port_rows() -> Iterator[tuple[str, ...]]:
 _FINDINGS: Final = """\
 # Findings
 
-[`clusterkit check`](../howto/bring-your-own-app.md), every deployment and `clusterkit-worker check` report these findings.
+[`clusterkit check`](../howto/bring-your-own-app.md), every deployment and `clusterkit-worker check`
+report these findings.
 An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
 stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
 say so. `make reference` generates this page from `deploy/clusterkit/runtime/release/checks/rules/`.

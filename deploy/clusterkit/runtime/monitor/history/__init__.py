@@ -1,1 +1,1 @@
-"""The task history: Celery's events in SQLite on each monitor (docs/reference/pages.md). No task depends on it."""
+"""The task history: Celery's events in SQLite on each monitor. No task depends on it."""

@@ -32,7 +32,7 @@ _FIXES: Final = {
 
 @rule("error", "the app does not start", fix=_OTHERWISE, acceptable=True)
 def start_failure(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
-    """A worker node, the scheduler or a producer [failed on throwaway servers](../howto/bring-your-own-app.md).
+    """A node, the scheduler or a producer [failed on throwaway servers](../howto/bring-your-own-app.md).
 
     Only `clusterkit check` reports this. If the app needs something that only its hosts have, use `--static`.
     """
