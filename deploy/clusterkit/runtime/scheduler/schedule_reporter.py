@@ -87,7 +87,9 @@ class Reporter:
         def mark(headers: dict[str, Any], **_: Any) -> None:
             headers[ENTRY] = text(str(entry.name))
 
-        signals.before_task_publish.connect(mark)  # a scheduler would save a change to the entry's options
+        # A scheduler would save a change to the entry's options. After a weak receiver has died, Celery 5.5
+        # and 5.6 miss the receivers that connect later.
+        signals.before_task_publish.connect(mark, weak=False)
         try:
             result = send(entry, *args, **options)
             task_id, is_ignored = getattr(result, "id", ""), getattr(result, "ignored", False)

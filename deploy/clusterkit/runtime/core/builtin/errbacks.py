@@ -129,7 +129,8 @@ def _passing_on(stand_in: Any, context: TaskContext, failed: Context) -> Iterato
         if task_context.scope.get() is scope:  # not in the node's other threads
             headers.update(inherited | explicit.get(sender, {}))
 
-    signals.before_task_publish.connect(copy)  # after the app's receivers
+    # Not weak: after a weak receiver has died, Celery 5.5 and 5.6 miss the receivers that connect later.
+    signals.before_task_publish.connect(copy, weak=False)  # after the app's receivers
     try:
         yield
     finally:

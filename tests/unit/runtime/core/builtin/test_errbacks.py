@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from celery import Celery
+from celery import Celery, Task, signals
 from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded
 
 from clusterkit.runtime.compat.results import absent_tasks
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.store.task_context import TaskContext
 from clusterkit.runtime.errors import DeadLetterError
 
 
@@ -55,3 +57,30 @@ def test_the_apps_own_backend_leaves_error_callbacks_to_a_task_with_the_headers(
         assert tenants == []
         app.tasks[ERRBACKS].apply(args, throw=True)
     assert tenants == [headers.get("tenant")]
+
+
+def test_every_stand_in_passes_on_the_headers_of_a_task_with_a_hook_of_its_own(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # After a weak receiver has died, Celery 5.5 and 5.6 miss the receivers that connect later.
+    died = Mock(wraps=signals.before_task_publish._remove_receiver)
+    monkeypatch.setattr(signals.before_task_publish, "_remove_receiver", died)
+    app = Celery("unit", broker="memory://", backend="cache+memory://", set_as_current=False)
+    errbacks.register(app)
+
+    class ForTenant(Task):
+        def before_start(self, *_: Any) -> None: ...
+
+    @app.task(name="failed", base=ForTenant, shared=False)
+    def failed() -> None: ...
+
+    callback = dict(app.signature("elsewhere", queue="passed on"))
+    error = app.backend.prepare_exception(DeadLetterError("expired"))
+    tenants = ["first", "second", "third"]
+    for tenant in tenants:
+        request = {"id": tenant, "task": "failed", "errbacks": [callback], "delivery_info": {}}
+        request |= TaskContext("failed", {"tenant": tenant}).encoded()
+        app.tasks[ERRBACKS].apply((request, error), throw=True)
+    with app.connection_for_read() as connection, connection.SimpleQueue("passed on", no_ack=True) as queue:
+        assert [queue.get_nowait().headers.get("tenant") for _ in tenants] == tenants
+    died.assert_not_called()
