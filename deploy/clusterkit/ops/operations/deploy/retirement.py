@@ -105,10 +105,12 @@ def of_groups(
 def _delete_recordings(cluster: Cluster, host: str, known: Mapping[str, Mapping[str, int]], job: Job) -> None:
     """Delete the history and the metrics of ``host`` if a remaining monitor has recorded the same period."""
     own, kept = known.get(host, {}), {}
+    # A host that returns to the group may have older files, but has not recorded meanwhile.
+    others = [name for name in _deployed(cluster, "monitors") if name in cluster.group("monitors")]
 
     def has_copy(path: str, days: int) -> bool:
         oldest = max(own[path] + _TOGETHER, time.time() - days * 86_400)
-        return any(0 < known.get(other, {}).get(path, 0) <= oldest for other in cluster.group("monitors"))
+        return any(0 < known.get(other, {}).get(path, 0) <= oldest for other in others)
 
     if _HISTORY in own and has_copy(_HISTORY, cluster.history_days):
         job.empty("flower/state", "dropped")
@@ -158,15 +160,16 @@ def delete_store(cluster: Cluster, host: str, output: str, job: Job) -> None:
     """Extend the ``job`` of ``host``, which has left `results`. ``output`` is that of `store_inspection`.
 
     Only a replica is deleted, and only if its master and a majority of the stores stay, so that writes go on.
-    That must precede the deployment of the others, whose Sentinels cannot forget a server that runs.
+    A replica that has lost its master may have the last copy, and is kept.
+    This must precede the deployment of the others, whose Sentinels cannot forget a server that runs.
     """
     former = _deployed(cluster, "results")
     current = {name: cluster.listen_address(name) for name in cluster.group("results")}
     staying = [current[name] for name in former if name in current]
-    address, role, master, *_ = [*output.split(), "", "", ""]
+    address, role, master, _, link, *_ = [*output.split(), *[""] * 5]
     if address in current.values():  # the same machine is in the inventory under another name
         return
-    if role == "slave" and master in staying and 2 * len(staying) > len(former):
+    if role == "slave" and link == "connected" and master in staying and 2 * len(staying) > len(former):
         job.sets.append("valkey")
         job.delete(*_STORE)
         job.remarks.append(f"{host} has left results: its server was a replica, and was deleted")

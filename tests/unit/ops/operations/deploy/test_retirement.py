@@ -76,6 +76,11 @@ def was_deployed(monkeypatch: pytest.MonkeyPatch, group: Group, *hosts: str) -> 
     monkeypatch.setattr(deployed, "load", lambda _: record)
 
 
+@pytest.fixture
+def monitors(monkeypatch):
+    was_deployed(monkeypatch, "monitors", "h1", "h2", "h9")
+
+
 def test_a_removed_host_keeps_only_the_files_that_the_app_wrote(cluster: Cluster, home: Path) -> None:
     job = retirement.of_groups(cluster, "h9", ["workers", "schedulers"], {})
     assert job.sets == ["scheduler", "workers"]
@@ -91,6 +96,7 @@ def test_a_host_keeps_the_files_of_its_other_groups(cluster: Cluster, home: Path
     }
 
 
+@pytest.mark.usefixtures("monitors")
 @pytest.mark.parametrize(
     ("own_days", "other_days", "lost"),
     [
@@ -115,6 +121,7 @@ def test_a_monitor_loses_its_recordings_only_if_another_has_their_period(
     assert ("sudo rm -r /opt/clusterkit/flower" in str(job.remarks)) is (HISTORY not in lost)
 
 
+@pytest.mark.usefixtures("monitors")
 @pytest.mark.parametrize("others", [{"h1": {HISTORY: 0}}, {"h9": {HISTORY: 1}}], ids=["undated", "leaving"])
 def test_keeps_the_history_without_evidence_of_a_lasting_copy(
     cluster: Cluster, home: Path, others: dict[str, dict[str, int]]
@@ -123,6 +130,17 @@ def test_keeps_the_history_without_evidence_of_a_lasting_copy(
     assert deleted(retirement.of_groups(cluster, "h2", ["monitors"], known), home) == MONITORS_SECRETS
 
 
+def test_the_old_files_of_a_returning_monitor_are_no_copy(cluster, home, monkeypatch):
+    hosts = {"h1": ("workers",), "h2": ("monitors",)}
+    record = deployed.Deployed(
+        hosts={name: deployed.Machine(groups=groups, login={}) for name, groups in hosts.items()}
+    )
+    monkeypatch.setattr(deployed, "load", lambda _: record)
+    known = {"h2": dict.fromkeys((HISTORY, METRICS), int(time.time())), "h1": {HISTORY: 1, METRICS: 1}}
+    assert deleted(retirement.of_groups(cluster, "h2", ["monitors"], known), home) == MONITORS_SECRETS
+
+
+@pytest.mark.usefixtures("monitors")
 def test_a_monitor_keeps_the_tasks_that_were_dropped_on_its_pages(cluster: Cluster, home: Path) -> None:
     (home / "flower/state/dropped").mkdir()
     (undo := home / "flower/state/dropped/1.jsonl").touch()
@@ -172,6 +190,7 @@ def test_deletes_a_broker_only_after_the_cluster_has_forgotten_it(
     [
         ("192.0.2.2 slave 192.0.2.1 6379 connected 1000", ("h1", "h3"), True),
         ("192.0.2.2 slave 192.0.2.1 6379 connected 1000", ("h1",), False),
+        ("192.0.2.2 slave 192.0.2.1 6379 connect -1", ("h1", "h3"), False),
         ("192.0.2.2 master 1000 192.0.2.1 6379 1000", ("h1", "h3"), False),
         ("192.0.2.2 slave 192.0.2.9 6379 connected 1000", ("h1", "h3"), False),
         ("192.0.2.3 slave 192.0.2.1 6379 connected 1000", ("h1", "h3"), False),
