@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 from packaging.requirements import InvalidRequirement, Requirement
 
+from clusterkit.ops.build.dependencies import LOCKS
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -66,7 +67,7 @@ def read(*files: Path) -> list[Line]:
     """
     lines = []
     for file in files:
-        if file.suffix in {".toml", ".lock", ".py", ".cfg"} or file.name == "Pipfile":
+        if file.suffix in {".toml", ".py", ".cfg"} or file.name in {"Pipfile", *LOCKS}:
             continue
         command = [sys.executable, "-P", str(Path(__file__).with_name("pip_lines.py")), str(file)]
         try:
