@@ -55,7 +55,8 @@ _UNLIKE_PROSE: Final = re.compile(r"""(?=[^\s,'"]{0,200}\d)[^\s,'"]{6,}""")
 _LAST_WORD: Final = re.compile(r"""[^\s'"]{4,}(?=$|['"])""", re.MULTILINE)
 #: A password may have a `/` or an `@` that is not escaped. A cut may have removed the `@` that ends it.
 _LOGIN: Final = re.compile(
-    r"""://(?P<user>[^/\s:'"\[?]{0,256}):(?!\d{1,5}(?:[/?#,;:'"\s.]|\Z))(?P<password>[^\s"@]{1,2000}?)"""
+    r"""://(?P<user>[^/\s:'"\[?]{0,256}):(?!\d{1,5}(?:[/?#,;:'"\s]|\.(?!\w)|\Z))"""
+    r"""(?P<password>[^\s"@]{1,2000}?)"""
     r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z))"""
     r"""|://(?:(?<=http://)|(?<=https://))(?P<token>[^/\s:'"@?]{1,2000})@"""
 )

@@ -193,6 +193,7 @@ def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
         ("no postgres://app:s3cret@db:5432/shop", "no postgres://app:***@db:5432/shop"),
         ("'x+y://:a@b/c@db', 'ann@example.org'", "'x+y://:***@b/c@db', 'ann@example.org'"),
         ("mysql://app:a/b@c@db/shop", "mysql://app:***@db/shop"),
+        ("postgres://app:2024.Winter@db/shop", "postgres://app:***@db/shop"),
         ("https://s3cret@example.org/1", "https://***@example.org/1"),
         ("https://s3cret0123456789abcdef:x@example.org", "https://***@example.org"),
         ("('amqp://app:s3c...',)", "('amqp://app:***...',)"),
@@ -213,6 +214,7 @@ def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
     "text",
     [
         "http://host:8080/a@b http://host:80?to=ann@example.org ssh://git@host http://[::1]:80/@ann",
+        "('http://host:8080...', 'http://host:80.', 'ann@example.org')",
         "author=ann AUTHOR=ann auth_method=ldap jwt_algorithm=HS256 max_tokens=5 tokenizer=a",
         "TokenError: 401000, invalid password: too short, the token is gone, password = read()",
         "[input_value='abc', input_type=str]",
