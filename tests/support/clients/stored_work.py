@@ -35,7 +35,7 @@ def send(app, timeout):
     sent = {
         "finished": call("echo", {"text": "Zoë", "numbers": [1, 2.5]}).delay(),
         "failed": call("fail", "out of stock").delay(),
-        "dead": app.send_task("tasks.nobody.knows", ["dead"], queue="default"),
+        "dead": app.send_task("tasks.nobody.knows", kwargs={"note": "dead"}, queue="default"),
         "waiting": call("echo", "waiting", queue=HELD).delay(),
         "revoked": call("echo", "revoked", queue=HELD).delay(),
         "tomorrow": call("echo", "tomorrow", countdown=DAY).delay(),
