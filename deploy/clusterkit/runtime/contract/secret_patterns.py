@@ -42,23 +42,43 @@ _ENDINGS: Final = {
 }
 #: What follows a name: the rest of its key, a separator, and the value if it is simple. Group 2 is the quote.
 _ASSIGNMENT: Final = (
-    r"""([\w-]{0,40})(?:(\\{0,7}['"]): ?('[^'\\\n]*'|"[^"\\\n]*")?|=(?!=)| = (?=b?['"])|(: ?| (?=[^\s-])))"""
+    r"""([\w-]{0,40})(?:(\\{0,7}['"]) ?: ?('[^'\\\n]*'|"[^"\\\n]*")?|=(?!=)| {1,20}= (?=b?['"])"""
+    r"""|(: ?| {1,20}= | (?=[^\s-])|\\{0,7}['"], ?))"""
 )
 #: A quoted string, which may be cut off or have escaped quotes, or else a word or one character.
 _TOKEN: Final = re.compile(r"""(\\{0,7}['"]).*?(?:(?<!\\)\1|$)|[\w.-]+|[\s\S]""", re.MULTILINE)
+_QUOTE: Final = re.compile(r"""\\{0,7}['"]""")
+#: The text up to the end of a pair's name. Alone, a pair may be a task's arguments, so few names count.
+_PAIR_NAME: Final = re.compile(
+    r"""(?:(?:\[|\), ?)\(b?\\*['"][\w-]+|(?<![\w)\]])\(b?\\*['"](?i:pass(?:word|wd|phrase)|pwd))\Z"""
+)
+_PAIR_VALUE: Final = re.compile(r"""b?(\\{0,7}['"])((?:(?!\1)(?:\\.|[^\\\n])){1,2000})\1\)""")
+#: A value after ` = ` that is not code: a keyword, an attribute, a call, an item or a placeholder of SQL.
+_BARE_VALUE: Final = re.compile(
+    r"""(?!(?:None|True|False|NULL|await|not|lambda)\b|[a-z_]+\.[a-z_.]+(?![\w.])|%s|[$:?]\w*(?![^\s,;)]))"""
+    r"""[^\s'"\\,;()\[\]{}]{1,256}(?![^\s'"\\,;)\]}])"""
+)
+#: A traceback indents its lines of source code.
+_SOURCE_LINE: Final = re.compile(r"(?:\A|\n|\\n) {4}(?:(?!\\n).)*\Z")
 _HEADER_NAME: Final = re.compile(r"(?:\b(?:Authorization|Cookie)|(?<!-)\b[Xx]-[\w-]+)\Z")
 _HEADER_VALUE: Final = re.compile(r"""(?:="[^"\n]*"|[^'"\\\r\n])+""")
 _SCHEMES: Final = ("Bearer ", "Basic ", "Token ")
 _OPTION: Final = re.compile(r"(?<![\w-])--[\w-]+\Z")
 #: A colon alone is not enough: "invalid token: expired" is prose. This is a long word with a digit.
 _UNLIKE_PROSE: Final = re.compile(r"""(?=[^\s,'"]{0,200}\d)[^\s,'"]{6,}""")
-_LAST_WORD: Final = re.compile(r"""[^\s'"]{4,}(?=$|['"])""", re.MULTILINE)
+_LAST_WORD: Final = re.compile(r"""[^\s'"]{4,256}(?=$|['"])""", re.MULTILINE)
 #: A password may have a `/` or an `@` that is not escaped. A cut may have removed the `@` that ends it.
+#: It never spans another `://`, so that no part of a text is searched again for each URL before it.
 _LOGIN: Final = re.compile(
-    r"""://(?P<user>[^/\s:'"\[?]{0,256}):(?!\d{1,5}(?:[/?#,;:'"\s]|\.(?!\w)|\Z))"""
-    r"""(?P<password>[^\s"@]{1,2000}?)"""
+    r"""://(?P<user>[^/\s:'"\[?]{0,256}):"""
+    r"""(?:(?!\d{1,5}(?:[/?#,;:'"\s]|\.(?!\w)|\Z))|(?=\d{1,5}(?P<after_port>[/?#;:])[^\s'"@=,:]{0,256}@))"""
+    r"""(?P<password>(?:[^\s"@:]|:(?!//)){1,2000}?)"""
     r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z))"""
     r"""|://(?:(?<=http://)|(?<=https://))(?P<token>[^/\s:'"@?]{1,2000})@"""
+)
+#: A scheme whose paths have no `@`, so `app:7/Kq@db` is a login. In `http://host:80/@ann`, it is a port.
+_SERVICE: Final = re.compile(
+    r"(?:postg|mysql|mariadb|mssql|oracle|mongodb|redis|valkey|sentinel|amqp|smtp|imap|ldap)[\w+]*\Z"
 )
 #: A user name of this length is a token, as in `https://TOKEN:x-oauth-basic@host`.
 _TOKEN_AS_USER: Final = 20
@@ -123,7 +143,12 @@ class Names:
                 start, end = match.span(3)
             else:
                 start = match.end()
-                end = _end_after_word(text, match) if weak else _end_of_value(text, start)
+                if not weak:
+                    end = _end_of_value(text, start)
+                elif "," not in weak:
+                    end = _end_after_word(text, match)
+                elif pair := _value_of_pair(text, match):
+                    start, end = pair.span(2)
             if end > start:
                 yield start, end, quote or ""
 
@@ -131,14 +156,23 @@ class Names:
 _compiled: Final = functools.cache(re.compile)
 
 
+def _value_of_pair(text: str, match: re.Match[str]) -> re.Match[str] | None:
+    """Return the match of the value in `('NAME', 'value')`."""
+    is_pair = _PAIR_NAME.search(text, max(match.start() - 50, 0), match.end(1))
+    return _PAIR_VALUE.match(text, match.end()) if is_pair else None
+
+
 def _end_after_word(text: str, match: re.Match[str]) -> int:
-    """Return the end of the value after `NAME: ` or `NAME `, or its start if it seems to be prose."""
+    """Return the end of the value after `NAME: `, `NAME = ` or `NAME `, or its start for prose or code."""
     start, name = match.end(), text[max(match.start() - 50, 0) : match.end(1)]
     if match[4] == " ":
         return _end_of_value(text, start) if not match[1] and _OPTION.search(name) else start
     value = None
-    if _HEADER_NAME.search(name) or text.startswith(_SCHEMES, start):
+    if text.startswith(_SCHEMES, start) or ("=" not in match[4] and _HEADER_NAME.search(name)):
         value = _HEADER_VALUE.match(text, start)
+    elif "=" in match[4]:
+        if not match[1] and not _SOURCE_LINE.search(text, max(start - 120, 0), start):
+            value = _BARE_VALUE.match(text, start)
     elif not match[1]:
         if text.startswith(("'", '"'), start) and text[start + 1 : start + 2].isalnum():
             return _end_of_value(text, start)
@@ -153,17 +187,28 @@ def _end_of_value(text: str, start: int) -> int:
     depth, opening = 0, start + text.startswith("b", start)
     for token in _TOKEN.finditer(text, start):
         word = token[0]
-        if word == "\n" or (not depth and (word in ",;&)]}> " or (token[1] and token.start() > opening))):
+        if word == "\n" or (not depth and word in ",;&)]}> "):
             return token.start()
         if word in "([{":
             depth += 1
         elif word in ")]}":
             depth -= 1
+        # Stop before the quoted string is read: it may last to the end of the text.
+        if not depth and token.end() > opening and _QUOTE.match(text, token.end()):
+            return token.end()
     return len(text)
 
 
+def _login_matches(text: str) -> Iterator[re.Match[str]]:
+    if "@" in text or "..." in text:
+        for match in _LOGIN.finditer(text):
+            start = match.start()
+            if match["after_port"] not in {"/", ";", ":"} or _SERVICE.search(text, max(start - 40, 0), start):
+                yield match
+
+
 def _logins(text: str) -> Iterator[Span]:
-    for match in _LOGIN.finditer(text):
+    for match in _login_matches(text):
         if match["token"]:
             yield *match.span("token"), ""
         else:
@@ -173,4 +218,4 @@ def _logins(text: str) -> Iterator[Span]:
 
 def passwords_in(text: str) -> list[str]:
     """Return the passwords of the URLs in ``text``, as they are written."""
-    return [match["password"] + (match["more"] or "") for match in _LOGIN.finditer(text) if match["password"]]
+    return [match["password"] + (match["more"] or "") for match in _login_matches(text) if match["password"]]

@@ -32,6 +32,8 @@ _ESCAPE: Final = re.compile(r"(?:\\[nrt]|\\x\w\w|\\u\w{4}|%\w\w|\[[\d;]+m)\Z")
 _IN_NUMBER: Final = re.compile(r"[0-9A-Za-z][-._]")
 #: Beside a cut, this many characters of a secret are a fragment of it even if they are from its middle.
 _FRAGMENT: Final = 8
+#: The characters beside a fragment that can hold an escape or the mark of another cut.
+_BESIDE: Final = 6
 #: How `size_limits.shortened` marks its cut. Celery and pydantic mark theirs with "...".
 _GAP: Final = re.compile(r"\n\[\.\.\. [\d,]+ characters left out \.\.\.\]\n")
 #: The cuts that are examined in a text, from its end.
@@ -140,18 +142,32 @@ class Secrets(frozenset[str]):
             sizes = range(1, len(piece) + 1 if not is_unknown(_FRAGMENT) else min(len(piece) + 1, _FRAGMENT))
             return bisect_left(sizes, True, key=is_unknown)  # noqa: FBT003 - the value to look for
 
+        # Dots may be prose, so a fragment beside them must reach the secret's own start or end.
+        is_dots = text[before:after] == "..."
         for size in range(longest(text[:before], from_end=True), 1, -1):
             start = before - size
-            if size >= _FRAGMENT or (f"\0{text[start:before]}" in joined and _starts_word(text, start)):
+            piece, outside = text[start:before], text[max(start - _BESIDE, 0) : start]
+            if size >= _FRAGMENT and (not is_dots or size >= _LONGEST_ANCHOR or self._may_go_on(outside)):
                 yield start, before, ""
+                break
+            if f"\0{piece}" in joined and (size >= _FRAGMENT or _starts_word(text, start)):
+                is_scheme = piece.isalpha() and f"\0{piece}://" in joined
+                if not (is_dots and (is_scheme or (size < Secrets.shortest and outside.endswith(" ")))):
+                    yield start, before, ""
                 break
         for size in range(longest(text[after:], from_end=False), 1, -1):
             end = after + size
-            if size >= _FRAGMENT or (
-                f"{text[after:end]}\0" in joined and not _is_in_word(text[end : end + 1])
-            ):
+            piece, outside = text[after:end], text[end : end + _BESIDE]
+            if size >= _FRAGMENT and (not is_dots or size >= _LONGEST_ANCHOR or self._may_go_on(outside)):
                 yield after, end, ""
                 break
+            if f"{piece}\0" in joined and (size >= _FRAGMENT or not _is_in_word(outside[:1])):
+                yield after, end, ""
+                break
+
+    def _may_go_on(self, outside: str) -> bool:
+        """Return whether a secret may continue in ``outside``: past another cut, or in an unknown escape."""
+        return "..." in outside or (len(self._parts) > _FEW and any(sign in outside for sign in "\\%+"))
 
 
 def _marked_cuts(text: str) -> Iterator[tuple[int, int]]:

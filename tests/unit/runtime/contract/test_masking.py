@@ -194,6 +194,20 @@ def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
         ("'x+y://:a@b/c@db', 'ann@example.org'", "'x+y://:***@b/c@db', 'ann@example.org'"),
         ("mysql://app:a/b@c@db/shop", "mysql://app:***@db/shop"),
         ("postgres://app:2024.Winter@db/shop", "postgres://app:***@db/shop"),
+        ("postgres://app:2024#Winter@db/shop", "postgres://app:***@db/shop"),
+        ("https://app:2024?Winter@example.org", "https://app:***@example.org"),
+        ("postgresql+psycopg://app:7/Kq@db:5432/shop", "postgresql+psycopg://app:***@db:5432/shop"),
+        ("amqp://a:5672;amqp://app:7;Kq@b", "amqp://a:5672;amqp://app:***@b"),
+        ("a://b:c,d://app:s3cret@db", "a://b:c,d://app:***@db"),
+        (
+            "[db]\npassword = x\napi_key   = a/b+c=\nuser = ann",
+            "[db]\npassword = ***\napi_key   = ***\nuser = ann",
+        ),
+        ("Error('password = x')", "Error('password = ***')"),
+        ('{"password" : "x", "user" : "ann"}', '{"password" : "***", "user" : "ann"}'),
+        ("bad: ('password', 'x')", "bad: ('password', '***')"),
+        (r"a='(\'password\', \'x y\')'", r"a='(\'password\', \'***\')'"),
+        ("a=[(b'host', b'a'), (b'x-api-key', b'x')]", "a=[(b'host', b'a'), (b'x-api-key', b'***')]"),
         ("https://s3cret@example.org/1", "https://***@example.org/1"),
         ("https://s3cret0123456789abcdef:x@example.org", "https://***@example.org"),
         ("('amqp://app:s3c...',)", "('amqp://app:***...',)"),
@@ -218,6 +232,10 @@ def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
         "author=ann AUTHOR=ann auth_method=ldap jwt_algorithm=HS256 max_tokens=5 tokenizer=a",
         "TokenError: 401000, invalid password: too short, the token is gone, password = read()",
         "[input_value='abc', input_type=str]",
+        "postgres://db:5432/shop?user=ann@srv docker://registry:5000/app@sha256 http://host:80,ann@b",
+        "  File 'a.py', line 1\n    self.password = password\n    token = other\nKeyError",
+        "token = None, token = self.token, token = row[0], max_tokens = 5, token = %s, token = $1",
+        "a=('reset_password', 'ann') ('token', 'name') get('password', 'a') ('password', 'a', 'b')",
         "120456 2045-01-01 1.2045 cus_2045 8a-2045-4b customers order-123",
     ],
 )
@@ -225,6 +243,27 @@ def test_changes_no_unrelated_value(text: str) -> None:
     known = masking.secrets(*message(next_token=2045, tokens=["customer", "order-12"]))
     assert masking.masked(text, known) == text
     assert masking.masked("2045, customer\\norder-12.", known) == "***, ***\\n***."
+
+
+@pytest.mark.parametrize("others", [0, 300])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("Deploying to production...", "Error('Deploying to production...')", "production... done"),
+        *("Connecting to postgres...", "Resolving db.example.org...", "Waiting...db.example.org is up"),
+        "Retrying in 30...",
+    ],
+)
+def test_an_ellipsis_in_prose_is_not_a_cut(text: str, others: int) -> None:
+    url = "postgres://app:s3cretpassword@db.example.org/production"
+    known = masking.Secrets([url, "30f1c2d4e5", *(f"other{number}" for number in range(others))])
+    assert masking.masked(text, known) == text
+    assert masking.masked(f"'{url[:14]}...{url[-30:]}'", known) == "'***...***'"
+
+
+def test_masks_a_cut_secret_that_is_escaped_among_many() -> None:
+    known = masking.Secrets(["a/s3cretpassword/b", *(f"other{number}" for number in range(300))])
+    assert masking.masked("q=a%2Fs3cretpass...", known) == "q=a%2F***..."
 
 
 def test_masks_a_urls_password_that_an_error_repeats() -> None:
