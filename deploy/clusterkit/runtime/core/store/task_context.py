@@ -153,7 +153,17 @@ def current(app: Any) -> TaskContext:
     if active := scope.get():
         return active.context
     running = app.current_worker_task
-    return TaskContext.of(vars(running.request) if running else {})
+    return TaskContext.of(_without_attributes(running.request) if running else {})
+
+
+def _without_attributes(request: Any) -> dict[str, Any]:
+    """Return the fields of ``request`` except those that the app has set on it, which may have any size."""
+    fields: dict[str, Any] = vars(request)
+    properties = fields.get("properties")
+    received = properties.get("application_headers") if isinstance(properties, dict) else None
+    if not received:  # there is no message to compare with
+        return fields
+    return {name: value for name, value in fields.items() if name in received or name in _RESERVED}
 
 
 def send_stand_in(app: Any, context: TaskContext, arguments: tuple[Any, ...], **options: Any) -> None:

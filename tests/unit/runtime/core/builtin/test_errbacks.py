@@ -13,6 +13,7 @@ from celery.exceptions import TimeLimitExceeded
 from clusterkit.runtime.compat.results import absent_tasks
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.core.store.task_context import TaskContext
 from clusterkit.runtime.errors import DeadLetterError
 
@@ -57,6 +58,16 @@ def test_the_apps_own_backend_leaves_error_callbacks_to_a_task_with_the_headers(
         assert tenants == []
         app.tasks[ERRBACKS].apply(args, throw=True)
     assert tenants == [headers.get("tenant")]
+
+
+@pytest.mark.parametrize("sentry", [{}, {"headers": {"baggage": "a"}}])
+def test_a_context_has_headers_but_no_attribute_that_the_task_has_set(sentry: dict[str, Any]) -> None:
+    received = {"task": "report", "tenant": "acme", **sentry}
+    request: Any = Context(received | {"properties": {"application_headers": received}})
+    request.rows = ["row"]
+    request.headers = request.headers | {"user": "ann"}
+    context = task_context.current(Mock(current_worker_task=Mock(request=request)))
+    assert context == ("report", {"tenant": "acme", "user": "ann", **sentry.get("headers", {})})
 
 
 def test_every_stand_in_passes_on_the_headers_of_a_task_with_a_hook_of_its_own(
