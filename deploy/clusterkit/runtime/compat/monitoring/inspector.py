@@ -6,6 +6,7 @@ Exports for stock Celery have a copy of this module, so it imports only `contrac
 from __future__ import annotations
 
 import contextlib
+import socket
 import uuid
 from typing import TYPE_CHECKING, Any
 
@@ -69,7 +70,7 @@ def ask(  # noqa: PLR0913 - the options of `Control.broadcast`
             routing_key=inspection.ROUTING_KEY,
             serializer="json",
         )
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(socket.timeout):  # not `TimeoutError` before Python 3.10
             while not limit or len(replies) < limit:
                 connection.drain_events(timeout=timeout)
     return replies

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import socket
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -38,7 +39,7 @@ def was_closed_while_idle(connection: Any) -> bool:
     if connection.clusterkit_used_at - last < _IDLE:
         return False
     try:
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(socket.timeout):  # not `TimeoutError` before Python 3.10
             connection.drain_events(timeout=0)
     except connection.recoverable_connection_errors:
         return True
