@@ -192,12 +192,12 @@ def up(
 
     \b
     Examples:
-      clusterkit cluster up
-      clusterkit cluster up --pool gevent
-      clusterkit cluster up --cluster lab
-      clusterkit cluster up --cluster ~/inventories/production
-      clusterkit cluster up --cluster lab --bundle .cluster/bundles/trixie.tar   # made by clusterkit bundle
-      clusterkit cluster up --cluster lab --times
+      clusterkit up
+      clusterkit up --pool gevent
+      clusterkit up --cluster lab
+      clusterkit up --cluster ~/inventories/production
+      clusterkit up --cluster lab --bundle .cluster/bundles/trixie.tar   # made by clusterkit bundle
+      clusterkit up --cluster lab --times
     """
     from clusterkit.ops.cli import views
     from clusterkit.ops.config import monitoring
@@ -257,12 +257,12 @@ def show_status(
 
     \b
     Examples:
-      clusterkit cluster status
-      clusterkit cluster status --watch
-      clusterkit cluster status --cluster compose
-      clusterkit cluster status --timeout 0             # report a timeout at once
-      clusterkit cluster status --probe --timeout 120   # allow for a backlog
-      clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
+      clusterkit status
+      clusterkit status --watch
+      clusterkit status --cluster compose
+      clusterkit status --timeout 0             # report a timeout at once
+      clusterkit status --probe --timeout 120   # allow for a backlog
+      clusterkit status --json | jq '.nodes[] | {name, pool, running}'
     """
     from clusterkit.ops.cli import views
     from clusterkit.ops.health import checks
@@ -336,9 +336,9 @@ def logs(
 
     \b
     Examples:
-      clusterkit cluster logs
-      clusterkit cluster logs --service worker-cpu --follow
-      clusterkit cluster logs --task 849ee2fc-1a95-4140-8d6a-596abcd32a19
+      clusterkit logs
+      clusterkit logs --service worker-cpu --follow
+      clusterkit logs --task 849ee2fc-1a95-4140-8d6a-596abcd32a19
     """
     from clusterkit.ops.remote import logs as logfiles
 
@@ -540,7 +540,7 @@ def bundle(
     \b
     Examples:
       clusterkit bundle --debian bookworm --cluster lab
-      clusterkit cluster up --cluster lab --bundle .cluster/bundles/bookworm.tar
+      clusterkit up --cluster lab --bundle .cluster/bundles/bookworm.tar
     """
     from clusterkit.ops.build import bundle as bundles
     from clusterkit.ops.config import host_requirements

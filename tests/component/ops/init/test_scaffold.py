@@ -160,8 +160,9 @@ def test_workflow_runs_valid_commands_in_the_project_on_the_default_branch(shop:
     step = yaml.safe_load(text)["jobs"]["deploy"]["steps"][-1]
     assert "branches: [trunk]" in text
     assert step["working-directory"] == "shop"
-    commands = dict(re.findall(r"clusterkit cluster (\w+) ([\w -]+)", step["run"]))
+    commands = dict(re.findall(r"clusterkit (?:cluster )?(\w+) ([\w -]+)", step["run"]))
     assert list(commands) == ["plan", "up"]
+    assert "clusterkit up " in step["run"]
     for verb, arguments in commands.items():
         make.targets()[f"cluster-{verb}"].make_context(verb, arguments.split())
 
