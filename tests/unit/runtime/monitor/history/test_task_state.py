@@ -170,6 +170,8 @@ UNTYPED = {
     "SqlValue": {
         "schema",
         "pruning",
+        "migrations._attempt",
+        "migrations._add_tables",
         "queries._of_point",
         "queries._rows",
         "queries._tasks",
