@@ -133,7 +133,8 @@ def masked(text: str, known: Iterable[str] = NO_SECRETS, *, first: int = 0, last
         skipped = max(max(space, nearest - _LONGEST_VALUE) - _MARGIN, 0)
         text, cuts = text[skipped:], [0] if skipped else []
         start, end = len(text) - last, len(text)
-    spans = _names.spans(text) if "=" in text or ":" in text or "--" in text else []
+    may_name = "=" in text or ":" in text or "--" in text or ("(" in text and ("'," in text or '",' in text))
+    spans = _names.spans(text) if may_name else []
     for group in (known, _variables):
         if group:
             spans += (group if isinstance(group, Secrets) else _Given(group)).spans(text, cuts)
