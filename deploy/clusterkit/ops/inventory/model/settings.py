@@ -237,7 +237,8 @@ class Settings(Model):
 
     stop_timeout: int | None = Field(default=None, ge=1)
     """Seconds that a stopping worker may spend finishing its running tasks. Unfinished tasks are then
-    requeued. Default with systemd: the node's `time_limit` plus 30 s. Default without systemd: 60 s."""
+    requeued. Default with systemd: the node's `time_limit` plus 30 s. For a node without a time limit, that
+    is 3,630 s, or `soft_time_limit` plus 330 s if that is more. Default without systemd: 60 s."""
 
     serializers: tuple[str, ...] = Field(default=(), strict=False)
     """Serializers that the app may use besides JSON: `msgpack`, `yaml`, `pickle`, or the name of one that the
