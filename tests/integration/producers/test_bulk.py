@@ -123,6 +123,13 @@ def fields(message: Any, task_id: str) -> dict[str, Any]:
     return {**text, "body": message.body}
 
 
+def test_headers_beyond_a_frame_are_refused(app: Celery, parked: Callable[[int], list[Any]]) -> None:
+    with pytest.raises(MessageTooLargeError, match=r"headers have 140,\d+ bytes; the limit is 131,052"):
+        app.send_task(ECHO, queue=QUEUE, headers={"note": "x" * 140_000})
+    app.send_task(ECHO, queue=QUEUE, headers={"note": "x" * 130_000})
+    assert len(parked(1)) == 1
+
+
 def test_client_and_broker_have_the_same_message_size_limit(
     app: Celery, operator: Celery, parked: Callable[[int], list[Any]]
 ) -> None:

@@ -26,6 +26,7 @@ from kombu.transport import pyamqp
 
 from clusterkit.runtime.compat.amqp.publishing import BaseProducer
 from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.errors import MessageTooLargeError
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:
@@ -105,7 +106,7 @@ def observed(
 
 @pytest.mark.parametrize("name", ["body", "correlation_id", "priority", "timestamp", "header"])
 def test_published_bytes_and_encoding_errors_equal_kombus(name: str) -> None:
-    for value in (*VALUES, "x" * 10_000):
+    for value in (*VALUES, "x" * (4_000 if name == "header" else 10_000)):
         options: dict[str, Any] = {"headers": {"a": value, "é": "z"}} if name == "header" else {name: value}
         options |= {"exchange": "celery", "routing_key": name, "mandatory": bool(value), "expiration": 2}
         assert observed(BaseProducer, **options) == observed(kombu.Producer, **options), value
@@ -127,6 +128,23 @@ def test_usual_publish_bypasses_py_amqps_encoder_and_dispatcher(monkeypatch: pyt
         monkeypatch.setattr("amqp.Connection.drain_events", None)
         wire.replies.append(ACK)
         assert producer.publish("", headers={"id": "a", "retries": 0, "stamps": {}}, **TIMEOUTS).ready
+
+
+@pytest.mark.parametrize("path", ["usual", "py-amqp's", "without poll"])
+def test_headers_beyond_a_frame_are_refused_before_any_write(
+    monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    if path == "without poll":
+        monkeypatch.delattr(select, "poll")
+    options = TIMEOUTS | ({"confirm_timeout": 5} if path == "py-amqp's" else {})
+    with connected(BaseProducer) as (producer, wire):
+        wire.seen.clear()
+        with pytest.raises(MessageTooLargeError, match=r"have 4,077 bytes; the limit is 4,076") as caught:
+            producer.publish("", headers={"a": "x" * 4_045}, **options)
+        assert (wire.seen, caught.value.next_step) == ([], "pass large values as arguments")
+        wire.replies.append(ACK)
+        producer.publish("", headers={"a": "x" * 4_044}, **options)
+        assert max(map(len, wire.seen)) == wire.connection.frame_max
 
 
 def test_blocked_write_is_a_lost_connection() -> None:

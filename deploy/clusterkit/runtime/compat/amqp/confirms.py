@@ -18,12 +18,16 @@ from amqp.exceptions import MessageNacked, RecoverableConnectionError
 from amqp.serialization import dumps
 from kombu.transport.pyamqp import Channel
 
+from clusterkit.runtime.errors import MessageTooLargeError
+
 #: A basic.ack frame: type, channel, size, class, method, (skipped) delivery tag and multiple, end marker.
 _ACK_FRAME: Final = Struct(">BHIHH9xB")
 _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
 #: Seconds. After a slower write, the timeout for the confirm is recalculated to meet the deadline.
 _QUICK_WRITE: Final = 0.01
 _LENGTH, _DOUBLE, _FLAGS = Struct(">I").pack, Struct(">d").pack, Struct(">H").pack
+#: The bytes of a header frame besides the message's properties.
+_HEADER_FRAME: Final = 20
 #: The name, type and flag of each message property, in wire order.
 _PROPERTIES: Final = [(name, kind, 0x8000 >> index) for index, (name, kind) in enumerate(Message.PROPERTIES)]
 #: The result of a publish: as in py-amqp, a fulfilled promise without a value.
@@ -35,8 +39,8 @@ def speed_up(channel: Any) -> None:
     """Give ``channel`` a faster ``basic_publish``, if it is a py-amqp channel with publisher confirms."""
     if type(channel) is Channel and channel.basic_publish == channel.basic_publish_confirm:
         poll = getattr(select, "poll", None)  # eventlet removes it, and gevent replaces it
-        if isinstance(poll, BuiltinFunctionType):
-            channel.basic_publish = functools.partial(_publish, channel, poll)
+        poll = poll if isinstance(poll, BuiltinFunctionType) else None
+        channel.basic_publish = functools.partial(_publish, channel, poll)
 
 
 def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
@@ -54,7 +58,8 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     transport = connection and connection._transport
     seconds_left = getattr(transport and transport.having_timeout, "seconds_left", None)
     is_usual = timeout == confirm_timeout and type(msg) is Message and channel._confirm_selected
-    if not (is_usual and timeout and seconds_left and _is_idle(transport, poll())):
+    msg = _Content(msg, connection) if type(msg) is Message else msg
+    if not (is_usual and timeout and seconds_left and poll and _is_idle(transport, poll())):
         return channel.basic_publish_confirm(
             msg, exchange, routing_key, mandatory, immediate, timeout=timeout, confirm_timeout=confirm_timeout
         )
@@ -63,7 +68,7 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     previous = sock.gettimeout()
     sock.settimeout(min(timeout, left))
     try:
-        connection.frame_writer(_METHOD, channel.channel_id, spec.Basic.Publish, arguments, _Content(msg))
+        connection.frame_writer(_METHOD, channel.channel_id, spec.Basic.Publish, arguments, msg)
     except TimeoutError as error:
         raise RecoverableConnectionError("basic_publish: timed out") from error  # as in py-amqp
     else:
@@ -103,7 +108,7 @@ class Burst:
         self._unconfirmed.add(self._tag)
         with connection.transport.having_timeout(timeout):
             connection.frame_writer(
-                _METHOD, self.channel.channel_id, spec.Basic.Publish, arguments, _Content(msg)
+                _METHOD, self.channel.channel_id, spec.Basic.Publish, arguments, _Content(msg, connection)
             )
 
     def _on_ack(self, tag: int, multiple: bool) -> None:  # noqa: FBT001
@@ -151,11 +156,19 @@ def _arguments(*values: Any) -> bytes:
 class _Content:
     """The parts of a message that py-amqp's frame writer uses."""
 
-    def __init__(self, message: Any) -> None:
+    def __init__(self, message: Any, connection: Any) -> None:
         self._message, self.body, self.properties = message, message.body, message.properties
+        self._connection = connection
 
     def _serialize_properties(self) -> Any:
-        return encode_properties(self._message)
+        """Raise before the first write if the broker would close the connection: headers get one frame."""
+        encoded, limit = encode_properties(self._message), self._connection.frame_max - _HEADER_FRAME
+        if len(encoded) > limit:
+            raise MessageTooLargeError(
+                f"the message's headers have {len(encoded):,} bytes; the limit is {limit:,}",
+                next_step="pass large values as arguments",
+            )
+        return encoded
 
 
 def encode_properties(message: Any) -> bytes:
