@@ -156,7 +156,9 @@ def test_delayed_unknown_task_is_dead_lettered_from_its_target_queue(
 ) -> None:
     sent = app.send_task("tasks.nobody.knows", [1], queue="cpu", countdown=1)
     found = wait_for_dead_letter(cluster, sent.id)
-    assert (found["queue"], found["times"], found["arguments"]) == ("cpu", 1, "[1]")
+    assert (found["queue"], found["times"], found["arguments"]) == ("cpu", 1, "(***)")
+    raw = clusterkit(cluster, "failed", "show", "--dead", sent.id, "--raw", "--json").stdout
+    assert json.loads(json.loads(raw)["failed"][0]["body"])[0] == [1]
     error = clusterkit(cluster, "failed", "retry", "--dead", sent.id[:8], code=10).stderr
     assert "has no task 'tasks.nobody.knows'" in error
     clusterkit(cluster, "failed", "retry", "--dead", sent.id[:8], "--force")
@@ -218,9 +220,9 @@ def test_refuses_ambiguous_or_unknown_selections(cluster: LocalCluster) -> None:
 
 
 def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalCluster) -> None:
-    put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
+    put(cluster, DEAD_LETTERS, *(b'[[],{"n":%d},{}]' % number for number in range(MANY)))
     before = [letter["arguments"] for letter in listed(cluster)]
-    assert before == [f"[{number}]" for number in range(MANY)]
+    assert before == [json.dumps({"n": number}) for number in range(MANY)]
     arguments = ("failed", "list", "--dead", "--cluster", str(cluster.directory))
     with transport.connected(cluster.model) as connection:
 
@@ -233,8 +235,8 @@ def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalClust
     listing.send_signal(signal.SIGKILL)
     listing.wait()
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == MANY, what="the broker has noticed")
-    put(cluster, DEAD_LETTERS, b'[["new"],{},{}]')
-    assert [letter["arguments"] for letter in listed(cluster)] == [*before, '["new"]']
+    put(cluster, DEAD_LETTERS, b'[[],{"n":"new"},{}]')
+    assert [letter["arguments"] for letter in listed(cluster)] == [*before, '{"n": "new"}']
 
 
 def test_dropped_message_can_be_restored_from_its_file(cluster: LocalCluster) -> None:
@@ -371,7 +373,7 @@ main()
 @pytest.mark.long
 def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "many.jsonl"
-    put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
+    put(cluster, DEAD_LETTERS, *(b'[[],{"n":%d},{}]' % number for number in range(MANY)))
     clusterkit(cluster, "queue", "dump", DEAD_LETTERS, str(file))
     assert listed(cluster) == []
     command = [str(BIN / "python"), "-c", KILLED, "queue", "load", str(file)]
@@ -382,6 +384,6 @@ def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: P
     assert 0 < done["before"] < MANY
     assert done["before"] + done["messages"] == MANY
     loaded = [letter["arguments"] for letter in listed(cluster)]
-    assert set(loaded) == {f"[{number}]" for number in range(MANY)}, "none is lost"
+    assert set(loaded) == {json.dumps({"n": number}) for number in range(MANY)}, "none is lost"
     assert len(loaded) - MANY in (0, 1), "only the one under way may be there twice"
     clusterkit(cluster, "failed", "drop", "--dead", "--all", "--yes")  # later drills would read them all

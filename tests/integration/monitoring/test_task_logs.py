@@ -122,7 +122,7 @@ def test_a_masked_value_is_in_no_event_no_page_and_not_in_the_history(
         later = [chain(login("fails"), innocent.clone()).delay()]
         later.append(chord([login("fails"), innocent.clone().set(countdown=1)], innocent.clone()).delay())
         hidden = login("fails").apply_async(kwargsrepr="(hidden)")
-        unknown = app.send_task("no.such.task", kwargs=options, queue="default")
+        unknown = app.send_task("no.such.task", ["positional s3cret"], options, queue="default")
 
         task = ended(web, retried.id, "RETRY", "FAILURE")
         assert [messages(attempt) for attempt in task["attempts"]] == [["INFO trying *** ***"]] * 2
@@ -149,6 +149,7 @@ def test_a_masked_value_is_in_no_event_no_page_and_not_in_the_history(
         "events": events,
         "history": "".join(file.read_bytes().decode("latin-1") for file in files),
         "failed show": cluster.make("failed-show", f"ID={retried.id}", "JSON=1").stdout,
+        "dead letter": cluster.make("failed-show", f"ID={unknown.id}", "DEAD=1").stdout,
         **{path: web.get(path).text for path in ("tasks", *pages)},
     }
     assert all("trying ***" in texts[name] for name in ("events", "history"))

@@ -26,7 +26,8 @@ from clusterkit.ops.queues.transport import (
 )
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
-from clusterkit.runtime.contract import pauses
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.runtime.contract import masking, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
@@ -171,6 +172,13 @@ def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) 
     return None
 
 
+def _recorded_parameters(cluster: Cluster) -> dict[str, str]:
+    """Return the parameters of each task, from the latest release that has recorded them."""
+    record = Record.load(cluster)
+    recorded = filter(None, (entry.signatures for entry in (*record.withdrawn, *record.entries)))
+    return {name: text for signatures in recorded for name, text in signatures["parameters"].items()}
+
+
 def _parsed(
     cluster: Cluster, reader: Reader, selection: Selection, report: Report = lambda _: None
 ) -> Iterator[DeadLetter]:
@@ -182,8 +190,10 @@ def _parsed(
     def parse(number: int, message: Message) -> DeadLetter:
         if number % _REPORT_EVERY == 0:
             report(f"{number} of {reader.ready} checked")
-        return DeadLetter.of(message)
+        return DeadLetter.of(message, recorded)
 
+    masking.extend(cluster.masked_keys)
+    recorded = _recorded_parameters(cluster)
     letters = itertools.starmap(parse, enumerate(reader.messages(reader.ready), 1))
     needs_reasons = selection.kind or selection.error or selection.search
     return with_reasons(_file(cluster), letters, refuse) if needs_reasons else letters

@@ -185,7 +185,7 @@ def _search(headers: Any, body: Any) -> tuple[list[str], int]:
     args = body[0] if isinstance(body[0], _SEQUENCE) else ()
     kwargs = body[1] if len(body) > 1 else None
     task = headers.get("task")
-    found = [args[position] for position in _sensitive_positions(headers, task) or () if position < len(args)]
+    found = [args[position] for position in sensitive_positions(headers, task) or () if position < len(args)]
     if task in MAPS:
         found += _split_map(headers, kwargs)[1]
     searched = 0
@@ -241,10 +241,15 @@ def _texts(found: list[Any]) -> list[str]:
     return texts
 
 
+def values_of(found: list[Any]) -> Secrets:
+    """Return every value in ``found``, at any depth, as a secret."""
+    return Secrets(_texts(found)) if found else NO_SECRETS
+
+
 def for_failure_record(headers: Any) -> dict[str, str]:
     """Return what a reader of a failed task's record needs to find the secrets among its arguments."""
-    task = headers.get("task")
-    return {_RECORDED: _parameters(headers, task)} if _sensitive_positions(headers, task) else {}
+    text = _parameters(headers, headers.get("task"))
+    return {_RECORDED: text} if text else {}
 
 
 def _parameters(headers: Any, task: object) -> str:
@@ -260,7 +265,7 @@ def _parameters(headers: Any, task: object) -> str:
     return str(failure.get(_RECORDED, "")) if is_recorded else ""
 
 
-def _sensitive_positions(headers: Any, task: object) -> tuple[int, ...] | None:
+def sensitive_positions(headers: Any, task: object) -> tuple[int, ...] | None:
     """Return the positions of the sensitive parameters of ``task``, or None if they are unknown."""
     return _positions(_parameters(headers, task))
 
@@ -272,14 +277,15 @@ def _positions(text: str) -> tuple[int, ...] | None:
     return tuple(position for position, name in enumerate(names) if is_sensitive(name)) if text else None
 
 
-def _mapped_task(kwargs: Any) -> object:
+def mapped_task(kwargs: Any) -> object:
+    """Return the name of the task that one of `MAPS` calls, from the keyword arguments of the map."""
     signature = kwargs.get("task") if isinstance(kwargs, dict) else None
     return signature.get("task") if isinstance(signature, dict) else None
 
 
 def _split_map(headers: Any, kwargs: Any) -> tuple[Any, list[Any]]:
     """Return the keyword arguments of one of `MAPS` with its sensitive items masked, and those items."""
-    positions = _sensitive_positions(headers, _mapped_task(kwargs))
+    positions = sensitive_positions(headers, mapped_task(kwargs))
     if not positions or not isinstance(items := kwargs.get("it"), _SEQUENCE):
         return kwargs, []
     if headers.get("task") == "celery.map":
@@ -320,7 +326,7 @@ def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tu
     """
     task = headers.get("task")
     whole = body if isinstance(body, _SEQUENCE) and len(body) > 1 else (None, None)
-    is_unnamed = _sensitive_positions(headers, task) is None
+    is_unnamed = sensitive_positions(headers, task) is None
     if is_unnamed and not hidden_arguments.mask(whole[0], headers.get("argsrepr")):
         headers = headers if headers.get("argsrepr") in ("()", "[]") else {**headers, "argsrepr": ""}
     if is_received and not is_unnamed:
@@ -330,8 +336,12 @@ def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tu
         if is_unnamed and whole[1] and isinstance(whole[0], _SEQUENCE):  # a keyword may repeat any of them
             values += [value for value in whole[0] if isinstance(value, str)]
         args, kwargs = _arguments(headers, whole, Secrets(values) if values else NO_SECRETS)
-    if task in MAPS and _sensitive_positions(headers, _mapped_task(whole[1])) is None:
+    # Decoding changes some values, such as a UUID. Celery's own text then passes for the caller's.
+    if is_received and is_unnamed and args and not str(task).startswith("clusterkit."):
+        args = masked(args, values_of([whole[0]]))
+    if task in MAPS and sensitive_positions(headers, mapped_task(whole[1])) is None:
         kwargs = kwargs if hidden_arguments.mask(whole[1], headers.get("kwargsrepr")) else ""
+        kwargs = masked(kwargs, values_of([whole[1]])) if is_received and kwargs else kwargs
     return args, kwargs
 
 
@@ -339,11 +349,11 @@ def from_headers(headers: Any, body: Any = (None, None)) -> tuple[str, str]:
     """Return `argsrepr` and `kwargsrepr`, unmasked. Hide one with secrets that only ``body`` can locate."""
     task = headers.get("task")
     args, kwargs = str(headers.get("argsrepr") or ""), str(headers.get("kwargsrepr") or "")
-    if not body[0] and args not in {"", "()", "[]"} and _sensitive_positions(headers, task):
+    if not body[0] and args not in {"", "()", "[]"} and sensitive_positions(headers, task):
         args = f"({MASK})"
     if task in MAPS and not body[1]:
         called = parameters.from_header(str(headers.get(parameters.HEADER)))
-        if any(_sensitive_positions(headers, name) for name in called):
+        if any(sensitive_positions(headers, name) for name in called):
             kwargs = f"{{{MASK}}}"
     return args, kwargs
 
@@ -353,7 +363,7 @@ def _arguments(headers: Mapping[str, Any], body: Any, known: Secrets) -> tuple[s
     args, kwargs = from_headers(headers, body)
     mask = functools.partial(masked, known=known)
     if _is_replaced(args, body[0], known):
-        positions = _sensitive_positions(headers, task) or ()
+        positions = sensitive_positions(headers, task) or ()
         shown = body[0] if isinstance(body[0], dict) else tuple(_without(body[0], positions))
         args = previews.of(shown, is_sensitive, mask)
     if _is_replaced(kwargs, body[1], known):

@@ -174,7 +174,7 @@ def dead_letter(**headers: Any) -> DeadLetter:
         "x-death": [death],
         **headers,
     }
-    return DeadLetter.of(Message(b'[["secret of Ann"], {}, {}]', {}, headers, tag=1))
+    return DeadLetter.of(Message(b'[["secret of Ann"], {}, {}]', {}, headers, tag=1), {"shop.ping": "(note)"})
 
 
 def test_failed_shows_arguments_unless_redacted(

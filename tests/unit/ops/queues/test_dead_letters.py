@@ -19,6 +19,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import Failure
 from clusterkit.runtime.contract.headers import DEATHS, DELIVERIES, FAILURE, ORIGIN, SENT, SINCE
@@ -209,7 +210,8 @@ def test_search_and_kind_select_by_what_is_shown(
 ) -> None:
     def failure(number: int, kind: str, shown: str) -> Message:
         record = Failure(kind, "no stock", "in reserve_items", "cpu@h1", "cpu", "2026-01-02T03:04:05")
-        headers = {"task": "shop.ping", "id": f"id-{number}", "argsrepr": shown, FAILURE: record.to_header()}
+        headers: dict[str, Any] = {"task": "shop.ping", "id": f"id-{number}", "argsrepr": shown}
+        headers[FAILURE] = record.to_header() | {"parameters": "(tenant)"}
         return Message(json.dumps([[f"tenant-{number}"], {}, {}]).encode(), {}, headers, tag=number)
 
     def listed(**options: Any) -> list[str]:
@@ -265,6 +267,25 @@ def test_reason_lists_dead_letters_and_redact_hides_their_arguments(
     found = json.loads(printed)
     assert (len(found["failed"]), found["shown"], found["total"]) == (2, 2, 3)
     assert "Ann" not in table + printed
+
+
+def test_show_names_arguments_by_the_recorded_release_and_only_raw_has_secrets(
+    cluster: Cluster, dead: DeadLetters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def shown(**options: Any) -> dict[str, Any]:
+        failed.show("id-1", dead=True, as_json=True, **options)
+        return dict(json.loads(capsys.readouterr().out)["failed"][0])
+
+    monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
+    body = '[["ann", "hunter2"], {}, {}]'
+    dead.queued = [Message(body.encode(), {}, dead_letter(1, argsrepr="('ann', 'hunter2')").headers)]
+    assert (shown()["arguments"], shown()["body"]) == ("(***)", '[["***", "***"], {}, {}]')
+    signatures: Any = {"parameters": {"shop.ping": "(user, password)"}}
+    entries = [Mock(signatures=signatures, withdrawn=False), Mock(signatures=None, withdrawn=False)]
+    monkeypatch.setattr(Record, "load", lambda _: Record(Path(), list(entries)))
+    assert (shown()["arguments"], shown()["body"]) == ("('ann', '***')", '[["ann", "***"], {}, {}]')
+    assert "hunter2" not in str(shown())
+    assert shown(raw=True)["body"] == body
 
 
 def test_json_list_prints_nothing_when_the_broker_is_unreachable(

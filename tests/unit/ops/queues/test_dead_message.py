@@ -24,7 +24,7 @@ DELAY = {"queue": "celery_delayed_3", "reason": "expired", "count": 1, "time": D
 def dead_letter(body: bytes = b"[[1], {}, {}]", deaths: Any = None, **more: Any) -> DeadLetter:
     headers = {"task": "shop.ping", "id": "1234-5678", "x-death": deaths or [DEATH, DELAY], **more}
     properties = {"content_type": "application/json", "content_encoding": "utf-8"}
-    return DeadLetter.of(Message(body, properties, headers))
+    return DeadLetter.of(Message(body, properties, headers), {"shop.ping": "(host, note=..., **more)"})
 
 
 def test_parses_the_task_queue_and_reason() -> None:
@@ -84,20 +84,20 @@ def test_adds_the_workers_reason_and_redacts_message_data() -> None:
     shown = DeadLetter(
         **{**vars(rejected), "message": Message(b"secret", {}, {"argsrepr": "secret", "task": "t"})}
     )
-    assert "secret" not in str(shown.to_json(redact=True, whole=True))
-    assert "secret" in str(shown.to_json(redact=False, whole=True))
+    assert "secret" not in str(shown.to_json(redact=True, whole=True, raw=True))
+    assert "secret" in str(shown.to_json(redact=False, whole=True, raw=True))
 
 
 @pytest.mark.parametrize(
     ("body", "headers", "shown"),
     [
-        (b"\xff\xfe", {}, r"b'\xff\xfe'"),
-        (b"{", {}, "{"),
+        (b"\xff\xfe", {}, "(2 bytes, not JSON)"),
+        (b"{", {}, "(1 byte, not JSON)"),
         (b"[[], {}, {}]", {}, "none"),
-        (b"\x1b[2J", {}, r"'\x1b[2J'"),
-        (b"[" * 100_000, {}, "[" * 1_024),
+        (b"", {"argsrepr": "\x1b[2J"}, r"'\x1b[2J'"),
+        (b"[" * 100_000, {}, "(100,000 bytes, not JSON)"),
         (b'[["\\ud800"], {}, {}]', {}, r"""'["\ud800"]'"""),
-        (b"not gzip", {"compression": "application/x-gzip"}, "not gzip"),
+        (b"not gzip", {"compression": "application/x-gzip"}, "(8 bytes, not JSON)"),
     ],
 )
 def test_escapes_unprintable_bodies(body: bytes, headers: dict[str, Any], shown: str) -> None:
@@ -113,8 +113,8 @@ def test_names_a_message_without_a_valid_id_by_its_content(name: Any) -> None:
 
 def test_reads_protocol_1_tasks_from_the_body() -> None:
     found = dead_letter(b'{"task": "shop.old", "id": "o1", "args": [1], "kwargs": {}}', task=None, id=None)
-    assert (found.task, found.arguments) == ("", "[1]"), "a header that is there counts, even if empty"
-    bare = DeadLetter.of(Message(found.message.body, {"content_type": "application/json"}, {}))
+    assert (found.task, found.arguments) == ("", '["***"]'), "a header that is there counts, even if empty"
+    bare = DeadLetter.of(Message(found.message.body, {}, {}), {"shop.old": "(number)"})
     assert (bare.task, bare.id, bare.arguments) == ("shop.old", "o1", "[1]")
 
 

@@ -6,14 +6,23 @@ import json
 import os
 import random
 from collections.abc import Callable
+from unittest.mock import MagicMock, Mock
 from urllib.parse import quote
+from uuid import UUID
 
 import pydantic
 import pytest
+from celery import Celery
 from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps
 
 from clusterkit.ops.state import audit
-from clusterkit.runtime.contract import masking, size_limits
+from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.contract import masking, notices, parameters, size_limits
+from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.monitor.queues import replay
+from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
+from clusterkit.runtime.monitor.queues.messages import Message, Publisher
 from tests.support.inputs import planted
 from tests.unit.runtime.contract.test_masking import message
 
@@ -84,3 +93,69 @@ def test_a_deployments_output_has_no_part_of_a_variable(
         shown = masking.masked(f"{caught.value}\nusing {escape(secret)}", [secret])
         assert not planted.leaks({secret: shown})
         assert "port\n  Field required" in shown
+
+
+#: JSON turns this into a dict, so the header `argsrepr` differs from the decoded body.
+ACCOUNT = UUID(int=7)
+LOGIN = "(user, password, account=..., **more)"
+SHAPES = ("call", "uuid", "no reprs", "protocol 1", "pickle", "chain", "starmap", "starmap of uuids")
+
+
+def stored(shape: str, names: str, secret: str) -> DeadLetter:
+    """Return a call of `shop.login` whose parameters are in the place ``names``, if in any."""
+    args = ["order-7", secret, *[ACCOUNT][: "uuid" in shape]]
+    task, kwargs, options = "shop.login", {} if "uuid" in shape else {"tenant": "tenant-3"}, {}
+    if shape == "chain":
+        options = {"chain": [{"task": task, "args": args, "kwargs": {"token": secret}, "options": {}}]}
+    elif "starmap" in shape:
+        task, args, kwargs = "celery.starmap", [], {"task": {"task": task}, "it": [args]}
+    amqp = Celery(set_as_current=False).amqp
+    sent = (amqp.as_task_v1 if shape == "protocol 1" else amqp.as_task_v2)(
+        "id", task, args, kwargs, **options
+    )
+    headers = {
+        name: value for name, value in sent.headers.items() if shape != "no reprs" or "repr" not in name
+    }
+    headers |= {
+        "message": {parameters.HEADER: f"shop.login{LOGIN}"},
+        "failure": {FAILURE: {"parameters": LOGIN}, "x-death": []},
+    }.get(names, {})
+    body = dumps(sent.body, "pickle" if shape == "pickle" else "json")[2]
+    raw = Message(body.encode() if isinstance(body, str) else body, {}, headers)
+    return DeadLetter.of(raw, {"shop.login": LOGIN} if names == "release" else {})
+
+
+@pytest.mark.parametrize("names", ["message", "failure", "release", "nowhere"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_dead_letter_shows_a_positional_secret_only_raw(
+    generator: random.Random, shape: str, names: str
+) -> None:
+    secret = planted.secret(generator)
+    dead = stored(shape, names, secret)
+    shown = dead.to_json(redact=False, whole=True)
+    assert not planted.leaks({"shown": json.dumps(shown)})
+    if shape != "pickle" and not ("starmap" in shape and names == "failure"):
+        assert ("order-7" in shown["arguments"]) == (names != "nowhere")
+        assert "tenant-3" in shown["arguments"] or "starmap" in shape or "uuid" in shape
+    assert secret in dead.to_json(redact=False, whole=True, raw=True)["body"]
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("names", ["message", "failure", "release", "nowhere"])
+@pytest.mark.parametrize("shape", ["call", "uuid", "pickle", "starmap", "starmap of uuids"])
+def test_a_retry_sends_the_arguments_unchanged_and_announces_no_secret(
+    generator: random.Random, monkeypatch: pytest.MonkeyPatch, shape: str, names: str, force: bool
+) -> None:
+    dead = stored(shape, names, planted.secret(generator))
+    before = dict(dead.message.headers)
+    connection, announced = MagicMock(transport_options={notices.OPTION: notices.EXCHANGE}), Mock()
+    monkeypatch.setattr(announcer, "send", announced)
+    monkeypatch.setattr(replay, "store_client", MagicMock())
+    monkeypatch.setattr(replay.Results, "_call", lambda *_: None)
+    destination = replay.Destination((), ["cpu"], "cpu", force)
+    publisher = Publisher(connection, destination)
+    assert replay.Results(Mock(), print).replay(dead, destination, publisher, Mock(), replay.Replayed())
+    sent = connection.channel().basic_publish_confirm.call_args.args[0]
+    assert sent.body == dead.message.body
+    assert all(sent.headers[name] == before[name] for name in ("argsrepr", "kwargsrepr"))
+    assert not planted.leaks({"event": json.dumps(announced.call_args.args[-1])})

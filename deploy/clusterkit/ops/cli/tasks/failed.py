@@ -143,25 +143,27 @@ def show(
     name: Annotated[str, typer.Argument(metavar="ID", help="Task ID or ID prefix.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     dead: Dead = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Add the whole message, with its secrets.")] = False,
     redact: Redact = False,
     as_json: Json = False,
 ) -> None:
     """Show a failed task's arguments, error and traceback.
 
-    Arguments that the caller hid with `argsrepr` or `kwargsrepr` stay hidden, except in the raw body of a
-    dead letter: `--dead` shows the message's properties, headers and body.
+    `--dead` also shows the message's properties, headers and body. Only `--raw` shows secrets, arguments that
+    the caller hid, and positional arguments whose names are unknown.
 
     \b
     Examples:
       clusterkit failed show 1adc7e9e
       clusterkit failed show 1adc7e9e --dead --redact
+      clusterkit failed show 1adc7e9e --dead --raw
     """
     from clusterkit.ops.queues import dead_letters
 
     loaded, selection = _select(cluster, Selection((name,)), dead=dead)
     _warn_of_gap(loaded, selection.source)
     letters = [
-        letter.to_json(redact=redact, whole=True)
+        letter.to_json(redact=redact, whole=True, raw=raw)
         for letter in dead_letters.show(loaded, selection, _warn, _slow_progress())
     ]
     if as_json:

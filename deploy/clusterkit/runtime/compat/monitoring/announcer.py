@@ -50,18 +50,23 @@ _MAX_BYTES: Final = 2**16
 _announcers: dict[tuple[Any, ...], _Announcer] = {}
 
 
-def task_sent(
+def task_sent(  # noqa: PLR0913
     connection: Any,
     headers: Mapping[str, Any],
     routing_key: str | None,
     tasks: Mapping[str, Any],
     body: Any = None,
+    *,
+    is_received: bool = False,
 ) -> None:
-    """Announce a message that the broker has confirmed, unless its task in ``tasks`` sends no events."""
+    """Announce a message that the broker has confirmed, unless its task in ``tasks`` sends no events.
+
+    ``is_received`` is whether ``body`` was decoded from a stored message.
+    """
     name = str(headers.get("task"))
     if "id" in headers and getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
         masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
-        fields = notices.described(headers, routing_key, body, is_received=False)
+        fields = notices.described(headers, routing_key, body, is_received=is_received)
         send(connection, "task-sent", headers["id"], fields)
 
 

@@ -13,9 +13,11 @@ from clusterkit.runtime.contract import masking, x_death
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import RELEASE, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.queues.shown_message import ARGUMENT_HEADERS, Shown
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from clusterkit.runtime.core.store.rejections import Rejection
     from clusterkit.runtime.monitor.queues.messages import Message
@@ -23,8 +25,6 @@ if TYPE_CHECKING:
 #: The length of the fingerprint prefix that names a message without a task id.
 _NAME_LENGTH: Final = 12
 HIDDEN: Final = "(hidden)"
-#: Headers that contain task arguments, and must be redacted.
-_ARGUMENT_HEADERS: Final = ("argsrepr", "kwargsrepr")
 _BODY_PARTS: Final = 3
 #: Characters shown of the arguments of a message without `argsrepr`; Celery's `argsrepr_maxsize`.
 _LONGEST_ARGUMENTS: Final = 1_024
@@ -108,9 +108,11 @@ class DeadLetter:
     """The worker's record of a failed task; None for a dead letter."""
     secrets: masking.Secrets = field(default=masking.NO_SECRETS, repr=False)
     """The values that `error` and `traceback` mask."""
+    recorded: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The parameters of the releases' tasks, by task name."""
 
     @classmethod
-    def of(cls, message: Message) -> Self:
+    def of(cls, message: Message, recorded: Mapping[str, str] | None = None) -> Self:
         """Parse a message, even a malformed one, from the dead-letter queue or the failed-task queue."""
         # Every command imports this module for its options, and importing Celery is slow.
         from clusterkit.runtime.core.store import rejections  # noqa: PLC0415
@@ -124,6 +126,7 @@ class DeadLetter:
         failure = Failure.of(headers)
         death = {"queue": failure.queue, "time": failure.time} if failure else x_death.last_death(headers)
         task_id = _text(headers.get("id", old.get("id")))
+        shown = Shown(headers, payload, recorded or {})
         return cls(
             message=message,
             name=task_id if task_id and task_id.isprintable() else fingerprint[:_NAME_LENGTH],
@@ -134,10 +137,11 @@ class DeadLetter:
             reason=_X_DEATH_REASONS.get(_text(death.get("reason")), Reason.UNKNOWN),
             died=_datetime(death.get("time")),
             times=x_death.times(headers),
-            arguments=_shown_arguments(headers, payload, decoded.body),
+            arguments=_shown_arguments(shown, headers, payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
             failure=failure,
-            secrets=masking.secrets(headers, payload),
+            secrets=shown.recognized if failure else shown.secrets,  # a task that ran has had its names
+            recorded=recorded or {},
         )
 
     @property
@@ -196,10 +200,10 @@ class DeadLetter:
         payload = _payload(rejections.as_received(self.message).body)
         return payload[-1] if isinstance(payload, list) and len(payload) == _BODY_PARTS else payload
 
-    def to_json(self, *, redact: bool, whole: bool = False) -> dict[str, Any]:
-        """Return a JSON-serializable dict. ``whole`` adds the traceback, or a dead letter's raw message.
+    def to_json(self, *, redact: bool, whole: bool = False, raw: bool = False) -> dict[str, Any]:
+        """Return a JSON-serializable dict. ``whole`` adds the traceback, or a dead letter's masked message.
 
-        ``redact`` hides every field that can contain message data.
+        ``raw`` adds the unmasked message. ``redact`` hides every field that can contain message data.
         """
         data: dict[str, Any] = {
             "id": self.name,
@@ -216,15 +220,29 @@ class DeadLetter:
             expires = self.expires.isoformat() if self.expires else ""
             data |= {"reason": self.reason.value, "times": self.times, "expires": expires}
         if whole:
-            headers = _json_value(self.message.headers)
-            data |= {"retries": headers.get("retries") or 0, "traceback": self.traceback}
-        if whole and not self.failure:
+            retries = _json_value(self.message.headers.get("retries"))
+            data |= {"retries": retries or 0, "traceback": self.traceback}
+        if raw or (whole and not self.failure):
+            headers, body = self._raw() if raw and not redact else self._masked()
             data |= {
                 "properties": _json_value(self.message.properties),
-                "headers": _hidden(headers, _ARGUMENT_HEADERS) if redact else headers,
-                "body": readable(self.message.body),
+                "headers": _hidden(headers, ARGUMENT_HEADERS) if redact else headers,
+                "body": body,
             }
         return _hidden(data, ("error", "arguments", "traceback", "body")) if redact else data
+
+    def _raw(self) -> tuple[dict[str, Any], str]:
+        return _json_value(self.message.headers), readable(self.message.body)
+
+    def _masked(self) -> tuple[dict[str, Any], str]:
+        from clusterkit.runtime.core.store import rejections  # noqa: PLC0415 - imports Celery
+
+        headers, body = self.message.headers, rejections.as_received(self.message).body
+        payload = _payload(body)
+        shown = Shown(headers, payload, self.recorded)
+        texts = {name: text for name, text in zip(ARGUMENT_HEADERS, shown.texts(), strict=True) if text}
+        masked = _unmaskable(payload, body) or _as_json(shown.payload())
+        return shown.value(_json_value(headers)) | texts, masked
 
 
 def _hidden(fields: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
@@ -274,26 +292,29 @@ def _payload(body: Any) -> Any:
         return None
 
 
-def _shown_arguments(headers: dict[str, Any], payload: Any, body: bytes | str) -> str:
-    shown = [headers.get(name) for name in _ARGUMENT_HEADERS]
-    if shown == [None, None]:
-        text = _arguments(payload, body)
-        return masking.masked(text, masking.secrets(headers, payload), first=_LONGEST_ARGUMENTS)
-    return _joined(text for text in masking.arguments(headers, payload) if text not in {"()", "[]", "{}"})
+def _shown_arguments(shown: Shown, headers: dict[str, Any], payload: Any, body: bytes | str) -> str:
+    if any(headers.get(name) is not None for name in ARGUMENT_HEADERS):
+        return _joined(text for text in shown.texts() if text not in {"()", "[]", "{}"})
+    return _unmaskable(payload, body) or _arguments(shown.payload())[:_LONGEST_ARGUMENTS]
 
 
-def _arguments(payload: Any, body: bytes | str) -> str:
+def _unmaskable(payload: Any, body: bytes | str) -> str:
+    """Return the text that replaces a body in which no secret can be located, or else ""."""
+    if payload is None:
+        return f"({counted(len(body), 'byte')}, not JSON)"
+    return _TOO_DEEP if _is_too_deep(payload) else ""
+
+
+def _arguments(payload: Any) -> str:
     if isinstance(payload, list) and len(payload) == _BODY_PARTS:
-        args, kwargs, _ = payload
-        return _call(args, kwargs)
+        return _as_json(*filter(None, payload[:2])) or "none"
     if isinstance(payload, dict) and "args" in payload:
-        return _call(payload["args"], payload.get("kwargs"))
-    return readable(body)
+        return _as_json(*filter(None, [payload["args"], payload.get("kwargs")])) or "none"
+    return _as_json(payload)
 
 
-def _call(args: Any, kwargs: Any) -> str:
-    parts = (_TOO_DEEP if _is_too_deep(part) else part for part in (args, kwargs))
-    return _joined(json.dumps(part, ensure_ascii=False) for part in parts if part) or "none"
+def _as_json(*parts: Any) -> str:
+    return _joined(json.dumps(part, ensure_ascii=False) for part in parts)
 
 
 def _joined(parts: Iterable[Any]) -> str:

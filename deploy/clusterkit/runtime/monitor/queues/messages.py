@@ -440,4 +440,4 @@ class Publisher:
             body = None
             with contextlib.suppress(ValueError, TypeError, RecursionError):
                 body = json.loads(message.body)
-            announcer.task_sent(self._connection, message.headers, queue, {}, body)
+            announcer.task_sent(self._connection, message.headers, queue, {}, body, is_received=True)

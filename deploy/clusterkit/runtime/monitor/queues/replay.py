@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime.contract import masking, parameters, publish_ids, store_keys
+from clusterkit.runtime.contract import parameters, publish_ids, store_keys
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -156,11 +156,6 @@ class Results:
     ) -> bool:
         """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
         if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
-            if dead.secrets:  # without that header, the event `task-sent` could not mask them by position
-                args, kwargs = masking.arguments(dead.message.headers, None)
-                dead.message.headers["argsrepr"] = args
-                if dead.task in masking.MAPS:
-                    dead.message.headers["kwargsrepr"] = kwargs
             dead.message.headers.pop(parameters.HEADER, None)
         if reason := destination.skip_reason(dead) or self._revoked(dead):
             done.left[reason] += 1
