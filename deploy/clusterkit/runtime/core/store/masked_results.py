@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from celery import states
 from celery.utils.saferepr import saferepr
 
-from clusterkit.runtime.contract import masking, size_limits, stored_results
+from clusterkit.runtime.contract import masking, parameters, size_limits, stored_results
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE
 
 
@@ -35,7 +36,8 @@ def summary(request: Any, secrets: masking.Secrets) -> dict[str, Any]:
 
 def shown(request: Any, meta: dict[str, Any], secrets: masking.Secrets) -> dict[str, dict[str, str]]:
     """Return the field `stored_results.MASKED` for the result ``meta``, or {} if it has no secret."""
-    if not secrets and not masking.has_variables():
+    unnamed = _unnamed(request) if meta.get("status") in states.EXCEPTION_STATES else {}
+    if not secrets and not unnamed and not masking.has_variables():
         return {}
     result = meta.get("result")
     if isinstance(result, dict) and "exc_type" in result:
@@ -55,4 +57,19 @@ def shown(request: Any, meta: dict[str, Any], secrets: masking.Secrets) -> dict[
         else:
             args, kwargs = masking.arguments(request, (request.get("args"), request.get("kwargs")))
             texts |= {"args": args, "kwargs": kwargs}
-    return {stored_results.MASKED: texts} if secrets or masking.MASK in "".join(texts.values()) else {}
+    texts |= unnamed
+    is_masked = secrets or unnamed or masking.MASK in "".join(texts.values())
+    return {stored_results.MASKED: texts} if is_masked else {}
+
+
+def _unnamed(request: Any) -> dict[str, str]:
+    """Return the texts of the arguments if some have unknown names, as in a dead letter; otherwise {}."""
+    task, args, kwargs = map(request.get, ("task", "args", "kwargs"))
+    is_map = task in masking.MAPS
+    has_values = is_map or args or request.get("argsrepr") not in (None, "", "()", "[]")
+    called = masking.mapped_task(kwargs) if is_map else task
+    if not has_values or masking.sensitive_positions(request, called) is not None:
+        return {}
+    names = ("task", "argsrepr", "kwargsrepr", parameters.HEADER)
+    texts = masking.announced({name: request.get(name) for name in names}, (args, kwargs), is_received=True)
+    return {"args": texts[0] or ("" if is_map else f"({masking.MASK})"), "kwargs": texts[1]}

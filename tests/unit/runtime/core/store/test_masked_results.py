@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 import pytest
+from celery.app.task import Context
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.store import masked_results
@@ -30,3 +31,15 @@ def test_masks_the_inventorys_secret(monkeypatch: pytest.MonkeyPatch, meta: dict
     shown = str(results.parse(stored))
     assert "***" in shown
     assert "s3cret" not in shown
+
+
+def test_the_failure_of_an_unknown_task_shows_no_positional_value() -> None:
+    headers = {"task": "shop.unknown", "argsrepr": "('ann', 'hunter2')", "kwargsrepr": "{'tenant': 3}"}
+    request = Context(headers, args=["ann", "hunter2"], kwargs={"tenant": 3})
+    meta = {"status": "FAILURE", "result": {"exc_type": "DeadLetterError", "exc_message": ["rejected"]}}
+    stored = meta | masked_results.shown(request, meta, masking.NO_SECRETS)
+    shown = results.parse(json.dumps(stored | masked_results.summary(request, masking.NO_SECRETS)).encode())
+    assert (shown.args, shown.kwargs) == ("(***)", "{'tenant': 3}")
+    assert "rejected" in shown.error
+    request.update({"clusterkit-parameters": "shop.unknown(user, note, tenant)"})
+    assert masked_results.shown(request, meta, masking.NO_SECRETS) == {}
