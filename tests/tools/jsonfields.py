@@ -196,6 +196,10 @@ class _Names(dict[str, Any]):
         return _imported(name, _imports(self._module)) or object()
 
 
+#: The functions whose results are being read. Two of them may call each other.
+_reading: set[object] = set()
+
+
 class _Call:
     """A call of ``function``. A parameter that is not in ``arguments`` has the value of its annotation."""
 
@@ -222,9 +226,12 @@ class _Call:
         is_recursive = any(
             isinstance(node, ast.Call) and getattr(node.func, "id", "") == name for node in self._body
         )
-        if is_recursive or not (_VAGUE.search(hint) or name == "to_json"):
+        if is_recursive or self._function in _reading or not (_VAGUE.search(hint) or name == "to_json"):
             return _annotated(hint, self._module)
-        return self._either(node.value for node in self._body if isinstance(node, ast.Return) and node.value)
+        _reading.add(self._function)
+        value = self._either(node.value for node in self._body if isinstance(node, ast.Return) and node.value)
+        _reading.remove(self._function)
+        return value
 
     def _enter(self, callee: Named, node: ast.Call) -> _Call:
         function = inspect.unwrap(callee.target)

@@ -46,6 +46,7 @@ class Server:
             "tls": False,
             "replicated": self.master is not None,
             "replica_buffer": 64,
+            "confirming_replicas": 1,
             "passwords": dict.fromkeys(users, PASSWORD),
             "programs": [resultstore.program()],
             "python": sys.executable,

@@ -222,13 +222,13 @@ class DeadLetter:
         if whole:
             retries = _json_value(self.message.headers.get("retries"))
             data |= {"retries": retries or 0, "traceback": self.traceback}
-        if raw or (whole and not self.failure):
-            headers, body = self._raw() if raw and not redact else self._masked()
-            data |= {
-                "properties": _json_value(self.message.properties),
-                "headers": _hidden(headers, ARGUMENT_HEADERS) if redact else headers,
-                "body": body,
-            }
+            if raw or not self.failure:
+                headers, body = self._raw() if raw and not redact else self._masked()
+                data |= {
+                    "properties": _json_value(self.message.properties),
+                    "headers": _hidden(headers, ARGUMENT_HEADERS) if redact else headers,
+                    "body": str(body),
+                }
         return _hidden(data, ("error", "arguments", "traceback", "body")) if redact else data
 
     def _raw(self) -> tuple[dict[str, Any], str]:
