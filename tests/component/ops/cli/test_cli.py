@@ -11,6 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app, parser
+from clusterkit.ops.cli import headings
 from tests.support.commands import forkserver
 from tests.support.harness import BIN, ENVIRONMENT, ROOT
 
@@ -93,7 +94,8 @@ def test_a_release_starts_without_importing_celery_or_redis() -> None:
 @pytest.mark.parametrize("command", ["up", "status", "logs", "restart", "down", "destroy"])
 def test_every_command_has_help_with_examples(command: str) -> None:
     output = clusterkit("cluster", command, "--help").stdout
-    assert f"\n    clusterkit cluster {command}" in output
+    spelling = command if command in headings.SHORT else f"cluster {command}"
+    assert f"\n    clusterkit {spelling}" in output
 
 
 def listed_in_help(*group: str) -> dict[str, list[str]]:

@@ -15,7 +15,7 @@ from clusterkit.ops.health import facts, queue_problems
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.queues import removal
 from clusterkit.ops.queues.transport import connected
-from clusterkit.ops.remote import definitions, management
+from clusterkit.ops.remote import definitions, management, session
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
 from tests.support.clusters.livecluster import LiveCluster
@@ -116,7 +116,7 @@ def test_removing_a_direct_binding_frees_the_tasks_that_it_has_blocked(live: Liv
             lambda: live.broker().queues()["celery_delayed_1"].held > DUE, what="all are stuck", every=1
         )
         wait_for_finding(live, "if queue cpu fills up, the delayed tasks of all queues stop")
-        broker = live.broker()
+        broker = session.administrator(live.model)
         for binding in definitions.due_bypasses(
             broker.declared(), topology.declared(live.model, broker.vhost)
         ):
