@@ -111,7 +111,11 @@ class Destination:
     def _unrunnable(self, dead: DeadLetter) -> str:
         if not dead.task:
             return "the message has no task name, so a worker would reject it again"
-        if self.tasks and dead.task not in self.tasks and not dead.task.startswith("celery."):
+        if (
+            self.tasks
+            and dead.task not in self.tasks
+            and not dead.task.startswith(("celery.", "clusterkit."))
+        ):
             return f"the deployed release has no task {dead.task!r}"
         return "the task has expired, so a worker would discard it" if dead.has_expired else ""
 
