@@ -98,7 +98,7 @@ def _errback(_task_id: Any = None, *, name: str) -> None:
     _record(f"{name} errback", [])
 
 
-def _carry_tenant() -> None:
+def carry_tenant() -> None:
     """Connect the receivers that carry the tenant. They affect every app in this process."""
     signals.before_task_publish.connect(_pass_on)
     signals.task_prerun.connect(_enter)
@@ -108,11 +108,13 @@ def _carry_tenant() -> None:
 @contextlib.contextmanager
 def sending(name: str) -> Iterator[None]:
     """Send what the block sends for the tenant of the workflow ``name``."""
-    _carry_tenant()
+    # Only for the block: the test process also sends the tasks of later tests.
+    signals.before_task_publish.connect(_pass_on, dispatch_uid="sending")
     token = _tenant.set(name)
     try:
         yield
     finally:
+        signals.before_task_publish.disconnect(dispatch_uid="sending")
         _tenant.reset(token)
 
 
@@ -125,4 +127,4 @@ def register(target: Celery) -> Celery:
 
 app = register(Celery("workflowsapp", set_as_current=False))
 if "RUNS" in os.environ:  # in a worker, not while tests are collected
-    _carry_tenant()
+    carry_tenant()

@@ -75,6 +75,7 @@ def test_a_workflow_that_stock_celery_gets_wrong(worker: Worker, name: str) -> N
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_chain_of_three_groups_can_be_frozen_and_sent_twice(worker: Worker, is_frozen: bool) -> None:
     workflow = next(workflows.variants("three groups"))
+    workflowsapp.carry_tenant()
     signature = workflowsapp.build(worker.app, workflow.plan)
     frozen = signature.freeze() if is_frozen else None
     for _ in range(2):
