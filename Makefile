@@ -12,7 +12,7 @@ unexport $(typed)
 unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := cluster-up submit flower compare cluster-destroy
-.PHONY: help $(COMMANDS) test test-component test-integration test-hosts test-release test-long test-upstream mutants newest bench bench-deploy lint format docs reference requirements dist
+.PHONY: help $(COMMANDS) test test-component test-integration test-hosts test-release test-long upstream mutants newest bench bench-deploy lint format docs reference requirements dist
 
 help: ## List the targets. `./clusterkit --help` lists all commands.
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
@@ -54,7 +54,7 @@ test-release: .venv/.ready-dev ## Run the long tests that a release needs; resum
 test-long: .venv/.ready-dev ## Run all tests that CI leaves out, or a part such as SHARD=2/8 [TESTS= SHARD=].
 	$(call only,TESTS SHARD)@.venv/bin/python tests/run.py $@
 
-test-upstream: ## Check that the bugs of Celery and its neighbours that the kit works around still exist [ONLY=].
+upstream: ## Check that the bugs of Celery and its neighbours that the kit works around still exist [ONLY=].
 	$(call only,ONLY)@tests/upstream/run $(call quoted,ONLY)
 
 mutants: .venv/.ready-dev ## Mutate the code that settles messages or gives a verdict, and list what the tests miss [MUTANTS=].

@@ -16,7 +16,7 @@ start-up if a library lacks a name that a patch needs. [Degraded mode](support.m
 the app launcher. "Producer" includes workers; "consumer" excludes stock workers.
 
 A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned versions and run
-`make test-upstream`: it fails once the bug is fixed. Delete a patch when no supported version needs it.
+`make upstream`: it fails once the bug is fixed. Delete a patch when no supported version needs it.
 
 `make reference` generates this page from `deploy/clusterkit/runtime/compat/registry.py`,
 `tests/tools/patchtable.py` and `tests/tools/extensions.md`.
