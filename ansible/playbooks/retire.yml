@@ -29,7 +29,7 @@
       loop: "{{ cluster_retired[inventory_hostname].sets }}"
       when: cluster.name in retired_cluster.stdout.split()
 
-    - name: Inspect or delete the files
+    - name: Inspect or delete the files # noqa: command-instead-of-shell
       ansible.builtin.shell:
         cmd: "{{ cluster_retired[inventory_hostname].script }}"
         chdir: "{{ cluster.home }}"

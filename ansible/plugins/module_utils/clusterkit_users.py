@@ -49,7 +49,7 @@ def is_restricted(directory: Path, readers: Collection[str]) -> bool:
 
 
 def restrict(directory: Path, readers: Collection[str]) -> None:
-    """Let only the owner of `directory` and the users `readers` enter it, or raise OSError.
+    """Restrict `directory` to its owner and the users `readers`, or raise OSError.
 
     An ACL applies to running processes at once. A new group would lock them out until they restart.
     """

@@ -322,7 +322,7 @@ def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
 def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tuple[str, str]:
     """Return the `arguments` for an event. Without the names of the positional ones, their text is empty.
 
-    A message that is being sent is searched anew, because its sender may have changed the same objects.
+    A message that is being sent is searched again, because its sender may have changed the same objects.
     """
     task = headers.get("task")
     whole = body if isinstance(body, _SEQUENCE) and len(body) > 1 else (None, None)

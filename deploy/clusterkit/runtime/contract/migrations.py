@@ -36,7 +36,7 @@ class _StoredModule(ModuleType):
 
 
 def register_class_names() -> None:
-    """Let Celery and pickle find the classes of `CLASSES`. Both look in ``sys.modules`` first."""
+    """Register the module names of `CLASSES` in ``sys.modules``, where Celery and pickle look first."""
     for name in CLASSES:
         sys.modules[_PACKAGE + name] = _StoredModule(_PACKAGE + name)
 
