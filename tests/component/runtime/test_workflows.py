@@ -62,6 +62,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 @pytest.fixture
 def worker(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
     monkeypatch.setenv("RUNS", str(tmp_path / "runs"))
+    workflowsapp.carry_tenant()
     started = Worker(store, tmp_path / "runs")
     with started.node.activated():
         yield started
@@ -75,7 +76,6 @@ def test_a_workflow_that_stock_celery_gets_wrong(worker: Worker, name: str) -> N
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_chain_of_three_groups_can_be_frozen_and_sent_twice(worker: Worker, is_frozen: bool) -> None:
     workflow = next(workflows.variants("three groups"))
-    workflowsapp.carry_tenant()
     signature = workflowsapp.build(worker.app, workflow.plan)
     frozen = signature.freeze() if is_frozen else None
     for _ in range(2):
