@@ -37,7 +37,8 @@ PasswordFile = Annotated[
     typer.Option(
         exists=True,
         dir_okay=False,
-        help="File or program that supplies the backup password. Default: the vault password, else a prompt.",
+        help="File or program that supplies the backup password. Default: a vault password that you have set,"
+        " else a prompt.",
     ),
 ]
 

@@ -153,7 +153,8 @@ def check_and_build(  # noqa: PLR0913 - options by name
         built = release.existing(cluster, release_id, targets)
     else:
         built = build.result(targets) or release.build(cluster, targets, progress.doing)
-        progress.notify(*built.remarks)
+        # `check` or `plan` may have built it, so a release that is new here repeats the build's notes.
+        progress.notify(*(built.remarks if current and current.id == built.id else built.notes))
     if release_id:
         release.check_pools(cluster, built)
     return hosts, built
