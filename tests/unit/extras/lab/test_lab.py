@@ -424,7 +424,7 @@ def test_lab_status_names_unhealthy_hosts(monkeypatch: pytest.MonkeyPatch) -> No
     assert str(done.exception) == "1 of 2 hosts are unhealthy: h2 (paused)"
     first, second = (" ".join(line.split()) for line in done.stdout.splitlines()[1:3])
     assert first == "h1 198.18.4.11 trixie running running 1h 1m brokers"
-    assert second == "h2 198.18.4.11 trixie paused - 42 s brokers"
+    assert second == "h2 198.18.4.11 trixie paused - 42s brokers"
 
 
 def test_lab_up_suggests_deleting_excess_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
