@@ -1,0 +1,1 @@
+"""`clusterkit repair`: the faults that need a decision about whose data wins."""
