@@ -140,15 +140,17 @@ def test_times_can_be_local_on_every_page(page: Page) -> None:
     devtools = page.context.new_cdp_session(page)
     devtools.send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kathmandu"})
     page.goto("/")
-    assert page.locator("time").first.inner_text().endswith(" UTC")
+    age = page.locator("time[title]").first
+    assert re.fullmatch(r"\d+[sm] ago", age.inner_text())
+    assert str(age.get_attribute("title")).endswith(" UTC")
     page.get_by_label("Local time").check()
     assert page.evaluate("clock(0)") == "05:30", "the charts use the zone too, which had this offset in 1970"
     for path in ("/", "/tasks", "/worker/default@localhost"):
         page.goto(path)
-        moment, shown = page.locator("time").first.evaluate("(time) => [time.dateTime, time.textContent]")
+        moment, shown = age.evaluate("(time) => [time.dateTime, time.title]")
         assert shown == f"{datetime.fromisoformat(moment).astimezone(kathmandu):%Y-%m-%d %H:%M:%S} GMT+5:45"
     page.get_by_label("Local time").uncheck()
-    assert page.locator("time").first.inner_text().endswith(" UTC")
+    assert str(age.get_attribute("title")).endswith(" UTC")
 
 
 def test_a_replaced_node_has_one_row_that_fits_a_phone(page: Page) -> None:

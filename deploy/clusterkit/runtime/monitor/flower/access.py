@@ -77,7 +77,8 @@ class _Gate(web.RequestHandler):
         name = self.gate_logins.identify(user, password, headers.get(PROXY_HEADER, ""))
         if name is None:
             self.set_status(HTTPStatus.UNAUTHORIZED)
-            self.set_header("WWW-Authenticate", 'Basic realm="flower"')
+            if headers.get("X-Requested-With") != "kit.js":  # or each poll would open a password dialog
+                self.set_header("WWW-Authenticate", 'Basic realm="flower"')
             raise web.Finish("Access denied")
         if not name:
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "The header %s has no email address", PROXY_HEADER)

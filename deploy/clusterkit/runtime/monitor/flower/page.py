@@ -8,7 +8,6 @@ import shlex
 import time
 import uuid
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from urllib.parse import urlencode
@@ -20,6 +19,7 @@ from tornado import web
 from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.store_keys import AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.flower import elements
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
@@ -106,6 +106,7 @@ class Page(BaseHandler):
     def initialize(self, site: Site) -> None:
         """Store the connections."""
         self.site = site
+        self._commits: dict[str, str] = {}
         self.set_header("Cache-Control", "no-store")
 
     def check_xsrf_cookie(self) -> None:
@@ -128,6 +129,9 @@ class Page(BaseHandler):
         query = {name: value for name, value in filters.items() if value}
         return f"{self.reverse_url('tasks')}?{urlencode(query, errors='replace')}"
 
+    def _release_link(self, name: str, url: str = "") -> str:
+        return elements.release(name, url or self.tasks_url(release=name), self._commits.get(name, ""))
+
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the variables that every template has."""
         return {
@@ -138,11 +142,16 @@ class Page(BaseHandler):
             "tasks_url": self.tasks_url,
             "text": readable,
             "word": lambda state: readable(word(state)),
-            "when": _time_element,
+            "when": elements.when,
+            "exact": elements.exact,
+            "release_link": self._release_link,
+            "close_button": elements.CLOSE_BUTTON,
+            "now": time.time(),
             "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",
             "error": "",
+            "unavailable": "",
         }
 
     @web.authenticated
@@ -173,7 +182,8 @@ class Page(BaseHandler):
                     for argument in self.get_body_arguments(name, strip=False)
                 ]
                 self.problems = await asyncio.to_thread(self.site.cached, self.site.problems)
-                self.render("confirm.html", action=action, fields=[*fields, *action.fields, ("token", token)])
+                fields += [*action.fields, ("token", token)]
+                self.render("confirm.html", action=action, fields=fields, is_live=False)
                 return
             running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))
             _confirmed[token] = running
@@ -213,26 +223,16 @@ class Page(BaseHandler):
         if "unavailable" in values:
             self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
         template = "page.html" if "unavailable" in values else f"{self.name}.html"
-        self.render(template, **values | {"error": error or values.get("unavailable", "")})
+        self.render(template, **values | {"error": error})
 
     async def _values(self, *path: str) -> dict[str, Any]:
         values: dict[str, Any] = {}
         try:
             values["problems"] = await asyncio.to_thread(self.site.cached, self.site.problems)
+            self._commits = await asyncio.to_thread(self.site.cached, self.site.commits)
             return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:
             return values | {"unavailable": explained(error)}
-
-
-def _time_element(moment: Any) -> str:
-    """Return HTML for a Unix time, in UTC, or for ISO 8601, in its own zone. `kit.js` can make it local."""
-    try:
-        at = (
-            datetime.fromisoformat(moment) if isinstance(moment, str) else datetime.fromtimestamp(moment, UTC)
-        )
-    except (TypeError, ValueError, OverflowError):  # None, or a damaged entry of the result store
-        return ""
-    return f'<time datetime="{at.isoformat(timespec="seconds")}">{at:%Y-%m-%d %H:%M:%S %Z}</time>'
 
 
 def explained(error: ClusterkitError | RedisError) -> str:

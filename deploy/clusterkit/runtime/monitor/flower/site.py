@@ -20,11 +20,13 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.contract import counters, hangs
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, WRITE_TEST
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, COMMITS, WRITE_TEST
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import receivers
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
+from clusterkit.runtime.monitor.flower.api import HISTORY
+from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.metrics import Metrics
 from clusterkit.runtime.monitor.queues import health, overview
@@ -44,6 +46,8 @@ logger = logging.getLogger(__name__)
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
+#: The number of recent releases whose commits the pages show.
+_RELEASES: Final = 200
 _T = TypeVar("_T")
 
 
@@ -179,6 +183,19 @@ class Site:
             if len(ready) == len(listed["queues"]):
                 ready[""] = sum(ready.values())
             return ready if listed["delayed"] is None else ready | {DELAYED: listed["delayed"]}
+        return {}
+
+    def commits(self) -> dict[str, str]:
+        """Return the known commits of the running and the recent releases, by release."""
+        names: list[str] = []
+        with contextlib.suppress(HistoryError):
+            names += (mark.name for mark in HISTORY.releases()[-_RELEASES:])
+        with contextlib.suppress(RedisError), self.store.pipeline(transaction=False) as commands:
+            names += (report.release for report in self.cached(self.reports).values())
+            for name in names:
+                commands.hget(COMMITS, name)
+            commits = zip(names, commands.execute(), strict=True)
+            return {name: commit.decode(errors="replace") for name, commit in commits if commit}
         return {}
 
     def reports(self) -> dict[str, counters.Report]:
