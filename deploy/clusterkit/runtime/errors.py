@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import sys
 from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
 from kombu.exceptions import EncodeError, OperationalError
+
+if TYPE_CHECKING:  # an export for stock Celery has only this module
+    from clusterkit.runtime.remedies import Remedy
 
 __all__ = [
     "BadInputError",
@@ -35,13 +39,16 @@ class ClusterkitError(Exception):
 
     Attributes:
         next_step (str): How to fix the problem, or an empty string. Tracebacks end with this text.
+        remedy (Remedy | None): The same as data, if the error was given it in that form.
         exit_code (int): The exit code of a command that fails with this error.
     """
 
     exit_code = 1
 
-    def __init__(self, message: str, *, next_step: str = "") -> None:
+    def __init__(self, message: str, *, next_step: str | Remedy = "") -> None:
         super().__init__(message)
+        self.remedy = None if isinstance(next_step, str) else next_step
+        next_step = str(next_step)
         if not IN_CHECKOUT and "clusterkit " in next_step:
             next_step += " (an operator runs clusterkit on the control machine)"
         self.next_step = next_step

@@ -9,11 +9,15 @@ from clusterkit.runtime.errors import ClusterkitError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from clusterkit.runtime.remedies import Remedy
+
 
 class _ProblemsError(ClusterkitError):
     """An error whose message is a summary line followed by a list of problems."""
 
-    def __init__(self, summary: str, problems: Iterable[object] = (), *, next_step: str = "") -> None:
+    def __init__(
+        self, summary: str, problems: Iterable[object] = (), *, next_step: str | Remedy = ""
+    ) -> None:
         self.summary = summary
         self.problems = tuple(problems)
         super().__init__("\n  ".join([summary, *map(str, self.problems)]), next_step=next_step)

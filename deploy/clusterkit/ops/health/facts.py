@@ -34,7 +34,7 @@ from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
-from clusterkit.runtime.monitor import forecast, timetable
+from clusterkit.runtime.monitor import forecast, observe, timetable
 from clusterkit.runtime.monitor.queues import health
 
 if TYPE_CHECKING:
@@ -139,6 +139,8 @@ class Facts:
     failed_jobs: tuple[Finding, ...] = ()
     """The services that run, but do not do their job, and remarks on the task history."""
     rotations: tuple[Finding, ...] = ()
+    observed: tuple[object, ...] = ()
+    """Further facts for the catalogue."""
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
     short_histories: tuple[Finding, ...] = ()
@@ -405,6 +407,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
     try:
         store.ping()
         found: Response = {
+            "observed": tuple(observe.of_store(store, cluster.queues)),
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
             "store_checks": store_checks.check(

@@ -6,16 +6,19 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.contract.replies import Degradation, Leaks, PauseState, Sizing
+from clusterkit.runtime.monitor.catalogue.observations import (
+    NO_ANSWER,
+    RETIRING,
+    TIMED_OUT,
+    UNREACHABLE,
+    ServiceStatus,
+)
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.host_requirements import HostFacts
 
-#: State of a replaced service that is finishing its running tasks (role `service`).
-RETIRING: Final = "retiring"
-#: States of a host whose services are unknown: the connection failed, or the query timed out.
-UNREACHABLE: Final = "unreachable"
-TIMED_OUT: Final = "no answer in time"
-NO_ANSWER: Final = (UNREACHABLE, TIMED_OUT)
+__all__ = ["NO_ANSWER", "RETIRING", "TIMED_OUT", "UNREACHABLE", "ServiceStatus"]
+
 #: ``NodeStatus.problem`` of a worker node that does not reply to control commands.
 UNRESPONSIVE: Final = "does not answer"
 #: ``NodeStatus.problem`` of a worker that consumes tasks, although the inventory does not list it.
@@ -70,17 +73,6 @@ class NodeStatus:
 
 
 @dataclass(frozen=True)
-class ServiceStatus:
-    """The state of a service as reported by its host's service manager; ``uptime`` is in seconds."""
-
-    host: str
-    name: str
-    state: str
-    pid: int
-    uptime: int
-
-
-@dataclass(frozen=True)
 class Hosts:
     """The result of querying all hosts for their services, clocks and disks."""
 
@@ -99,3 +91,5 @@ class Hosts:
     """For the doctor: the facts of each host, if the preflight checks passed."""
     drift: Drift | None = field(default_factory=dict)
     """For the doctor: manual changes by host. None if there is no baseline to compare with."""
+    observed: tuple[object, ...] = ()
+    """Further facts for the catalogue, from the hosts."""

@@ -8,6 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config import urls
+from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.health import hang_problems, problems, queue_problems, schedule_problems, store_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
@@ -19,6 +20,14 @@ from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor import catalogue
+from clusterkit.runtime.monitor.catalogue.observations import (
+    Brokers,
+    Queues,
+    Services,
+    StoreInfo,
+    Unreachable,
+)
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -105,6 +114,20 @@ class Status:
         }
 
 
+def observations(facts: Facts) -> catalogue.Facts:
+    """Return what the queries have observed, for the catalogue."""
+    return catalogue.Facts(
+        setup_of(facts.cluster),
+        Services(facts.hosts.services),
+        Unreachable({group: str(error) for group, error in facts.errors.items()}),
+        None if "brokers" in facts.unknown else Brokers(facts.brokers),
+        None if "queues" in facts.unknown else Queues(facts.queues),
+        StoreInfo(facts.store) if facts.store else None,
+        *facts.hosts.observed,
+        *facts.observed,
+    )
+
+
 def judge(facts: Facts) -> Status:
     """Compare ``facts`` with the inventory."""
     cluster, hosts, paused = facts.cluster, facts.hosts, facts.paused
@@ -117,6 +140,15 @@ def judge(facts: Facts) -> Status:
         name: stats.get("clusterkit_export", "") for name, stats in facts.workers.get("stats", {}).items()
     }
     findings = [
+        *(
+            Finding(
+                each.what,
+                str(each).removeprefix(f"{each.what}: "),
+                Severity(each.severity),
+                blocks=each.blocks,
+            )
+            for each in catalogue.diagnose(observations(facts))
+        ),
         *store_problems.of_damage(facts),  # before its effects, whose advice would not help
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
         *store_problems.for_status(facts),  # before the stalls that a full store causes
