@@ -6,7 +6,7 @@ selects all; a name without a slot suffix selects all its slots; unknown names a
 
 Returns all the `services` that have a log on this host, and `logs`: for each selected `service`, its last
 `lines` and a `cursor`. Pass those as `cursors` (service -> cursor) to get the following lines without a gap.
-With `task_id`, the whole log is searched, and each item has `entries` (Unix `time`, `lines`) instead.
+With `task_id`, the whole log is searched, and each item has the fields of `entries_of` instead.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def _read(service: str, file: FileLog | None, options: dict[str, Any]) -> dict[s
     count, cursor = options["lines"], options["cursors"].get(service, "")
     if options["task_id"]:
         everything = file.lines() if file else journal_lines(service)
-        return {"entries": entries_of(options["task_id"], everything, count)}
+        return entries_of(options["task_id"], everything, count)
     lines, cursor = file.read(cursor, count) if file else journal_from(service, cursor, count)
     return {"lines": lines, "cursor": cursor}
 

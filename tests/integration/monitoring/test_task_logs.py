@@ -18,6 +18,7 @@ from kombu import Connection
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
+from clusterkit.ops.remote.log_files import entries_of
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import arguments, submit_many
 from clusterkit.runtime.contract import masking, notices
@@ -88,6 +89,12 @@ def test_each_of_200_tasks_that_fail_at_once_has_only_its_own_lines(
             f"WARNING print of <{number}>",
         ]
     assert len(re.findall(r"(?:start|library|print) of <\d+>$", workers.log(node), re.MULTILINE)) == 3 * TASKS
+    for number, task_id in enumerate(ids[:: TASKS // 10]):
+        entries = entries_of(task_id, workers.log(node).splitlines(), TASKS)["entries"]
+        own = re.findall(
+            r"\]: (\w+ of <\d+>)$", "\n".join(entry["lines"][0] for entry in entries), re.MULTILINE
+        )
+        assert own == [f"{kind} of <{number * TASKS // 10}>" for kind in ("start", "library", "print")]
     limited = "login_async" if pool == "asyncio" else "login"
     if pool != "threads":  # that pool has no time limits
         hung = app.send_task(limited, ["hangs"], {"password": "1234"}, queue="default", time_limit=1)

@@ -82,6 +82,7 @@ REPORTED = {
     (PAGE, "log"): [
         r'log \S+ received: "(.*)" -> "\1( again)?, N s after \S+ sent it to \w+"$',
         r'log \w+\.success.long succeeded: .* -> ".*x\.\.\."$',
+        r'log \S+ printed: "(.*)(printed by.*)" -> "\1\S+\]: \2"$',
     ],
 }
 

@@ -97,7 +97,7 @@ def test_finds_task_entries_and_tracebacks_in_rotated_logs(read: Call, tmp_path:
     at = "[2026-01-01 00:00:0{}: INFO/MainProcess]"
     received, other = f"{at.format('1,250')} Task a[7] received", f"{at.format('2,000')} Task a[8] received"
     failed = [f"{at.format('3,000')} Task a[7] raised:", "Traceback (most recent call last):", "KeyError: 7"]
-    append(tmp_path / "a.log.2", f"Task a[7], without a date\n{received}\n")
+    append(tmp_path / "a.log.2", f"the end of a rotated entry\n{received}\n")
     append(tmp_path / "a.log.1", f"{other}\n")
     append(tmp_path / "a.log", "\n".join([*failed, other, ""]))
     (log,) = read(task_id="a[7]")["logs"]
@@ -106,6 +106,19 @@ def test_finds_task_entries_and_tracebacks_in_rotated_logs(read: Call, tmp_path:
     assert last - first == 1.75
     (log,) = read(task_id="a[7]", lines=1)["logs"]
     assert [entry["lines"] for entry in log["entries"]] == [failed]
+    assert (log["omitted"], log["begins"]) == (1, first)
+
+
+def test_finds_the_lines_that_name_a_task_in_the_apps_own_format(read: Call, tmp_path: Path) -> None:
+    append(tmp_path / "a.log", "<INFO> a[7] starts\n<INFO> a[8] starts\n<INFO> a[7] ends\n")
+    (log,) = read(task_id="a[7]")["logs"]
+    assert [entry["lines"] for entry in log["entries"]] == [["<INFO> a[7] starts"], ["<INFO> a[7] ends"]]
+
+
+def test_counts_the_lines_that_a_long_entry_loses(read: Call, tmp_path: Path) -> None:
+    append(tmp_path / "a.log", "[2026-01-01 00:00:00,000: INFO/MainProcess] a[7]: table\n" + "row\n" * 520)
+    (log,) = read(task_id="a[7]")["logs"]
+    assert log["entries"][0]["lines"][-2:] == ["row", "... 21 more lines ..."]
 
 
 @pytest.mark.parametrize(

@@ -329,7 +329,10 @@ def logs(
     task: Annotated[
         str, typer.Option("--task", "-t", help="Show the entries for this task ID from all hosts.")
     ] = "",
-    lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="Lines per service.")] = 20,
+    lines: Annotated[
+        int | None,
+        typer.Option("--lines", "-n", min=1, help="Lines per service. Default: 20, or all of a task."),
+    ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the logs until Ctrl-C.")] = False,
 ) -> None:
     """Show service logs, or the log entries of one task.
@@ -353,9 +356,11 @@ def logs(
     if loaded.exported and not service:
         print_warnings(f"the logs of {', '.join(loaded.exported)} are not included: see your orchestrator's")
     if task:
-        logfiles.show_task(loaded, task, service, entries=lines, console=stdout, fetch=fetch)
+        logfiles.show_task(
+            loaded, task, service, entries=lines or logfiles.TASK_ENTRIES, console=stdout, fetch=fetch
+        )
         return
-    logfiles.show(loaded, service, lines=lines, follow=follow, console=stdout, fetch=fetch)
+    logfiles.show(loaded, service, lines=lines or logfiles.LINES, follow=follow, console=stdout, fetch=fetch)
 
 
 @cluster_commands.command()

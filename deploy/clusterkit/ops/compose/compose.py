@@ -291,7 +291,7 @@ def read_logs(
         stamped = (line.partition(" ")[::2] for out in (done.stdout, done.stderr) for line in out.split("\n"))
         new = sorted((item for item in stamped if item[0] > cursor), key=itemgetter(0))
         texts = [text for _, text in new]
-        log: dict[str, Any] = {"entries": entries_of(task_id, texts, lines)} if task_id else {"lines": texts}
+        log: dict[str, Any] = entries_of(task_id, texts, lines) if task_id else {"lines": texts}
         results[host]["logs"].append({"service": host, "cursor": new[-1][0] if new else cursor, **log})
     return Outcome({Task.READ_LOGS: results}, failures)
 

@@ -73,28 +73,50 @@ def last_lines(path: Path | str, count: int = _TAIL_LINES) -> list[str]:
     return lines_since(path, 0)[-count:]
 
 
-def entries_of(task_id: str, lines: Iterable[str], count: int) -> list[dict[str, Any]]:
-    """Return the last `count` entries of a worker log that name a task, including their tracebacks.
+def entries_of(task_id: str, lines: Iterable[str], count: int) -> dict[str, Any]:
+    """Search a worker log for the entries that name a task, including their tracebacks.
 
-    Each entry is a dict with `time` (seconds since the epoch) and `lines`.
+    Return the last `count` `entries`, each with `time` and `lines`, the number of `omitted` ones before them,
+    and the time at which the log `begins`, or None. Times are seconds since the epoch. A line in the app's
+    own format has the time of the entry before it, or 0.
     """
-    found: deque[dict[str, Any]] = deque(maxlen=count)
+    matches: deque[dict[str, Any]] = deque(maxlen=count)
+    total, first, latest = 0, "", ""
     entry: dict[str, Any] = {}
     end = "" if _SHORT_ID.fullmatch(task_id) else r"(?!-?\w)"  # `order-1` is not `order-10`
     named = re.compile(rf"(?<![\w-]){re.escape(task_id)}{end}")
     for line in lines:
-        starts = _ENTRY.match(line)
-        if starts:
-            entry = {"time": starts[1], "lines": []}
+        names_task = task_id in line and named.search(line)
+        is_match = bool(matches) and matches[-1] is entry
+        if starts := _ENTRY.match(line):
+            first, latest = first or starts[1], starts[1]
+        if starts or (names_task and not entry):
+            entry, is_match = {"time": latest, "lines": [], "cut": 0}, False
         elif line.startswith(_DUMP):
             entry = {}
         if not entry:  # output of another program, or the tail of an entry that was rotated away
             continue
-        if len(entry["lines"]) < _ENTRY_LINES:
+        if len(entry["lines"]) < _ENTRY_LINES or names_task:
             entry["lines"].append(line.rstrip("\r\n"))
-            if task_id in line and named.search(line) and (not found or found[-1] is not entry):
-                found.append(entry)
-    return [{**each, "time": datetime.fromisoformat(each["time"]).timestamp()} for each in found]
+        else:
+            entry["cut"] += 1
+        if names_task and not is_match:
+            matches.append(entry)
+            total += 1
+        if not latest:  # where an entry in the app's own format ends is unknown
+            entry = {}
+    entries = [
+        {
+            "time": _seconds(match["time"]) or 0,
+            "lines": match["lines"] + ([f"... {match['cut']} more lines ..."] if match["cut"] else []),
+        }
+        for match in matches
+    ]
+    return {"entries": entries, "omitted": total - len(entries), "begins": _seconds(first)}
+
+
+def _seconds(stamp: str) -> float | None:
+    return datetime.fromisoformat(stamp).timestamp() if stamp else None
 
 
 def with_lines(message: str, source: Path | str, lines: list[str]) -> str:

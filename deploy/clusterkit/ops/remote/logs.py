@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
+import heapq
 import itertools
 import json
+import re
 import time
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.text import Text
 
 from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.monitor.task_info import ShownAttempt
 
     #: Takes the service, the number of lines, the cursors by host and service, and a task's ID.
     Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], playbook.Outcome]
 
+#: The default number of lines per service, and of a task's entries per service.
+LINES, TASK_ENTRIES = 20, 100_000
 _POLL_INTERVAL: Final = 1.0
 #: Maximum number of lines per service that one poll fetches when following.
 _BURST: Final = 1_000
@@ -69,7 +76,8 @@ def show_task(  # noqa: PLR0913 - options by name
 ) -> None:
     """Print a task's log entries from all hosts in time order, then its state as `task show` has it.
 
-    At most ``entries`` entries are printed per service. If ``service`` is given, only its log is searched.
+    At most ``entries`` entries are printed per service, and notes say what is missing. If ``service`` is
+    given, only its log is searched.
 
     Raises:
         BadInputError: no host has a service of that name.
@@ -77,14 +85,15 @@ def show_task(  # noqa: PLR0913 - options by name
     """
     outcome = (fetch or _fetch)(cluster, service, entries, {}, task_id)
     results = _checked(cluster, outcome, service, console)
+    searched = {_name(cluster, host, log): log for host, result in results.items() for log in result["logs"]}
     logged = [
-        (entry["time"], _name(cluster, host, log), entry["lines"])
-        for host, result in results.items()
-        for log in result["logs"]
-        for entry in log["entries"]
+        [(entry["time"], name, entry["lines"]) for entry in log["entries"]] for name, log in searched.items()
     ]
-    Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
+    # Unlike sorting, merging keeps each log's order within a millisecond, and if a clock was set back.
+    Printer(console).show([(name, lines) for _, name, lines in heapq.merge(*logged, key=itemgetter(0))])
     task = session.describe_task(cluster, readable(task_id))
+    for note in _missing(cluster, searched, task["attempts"]):
+        console.print(Text(f"note: {note}", style="yellow"), soft_wrap=True)
     state, last = task["state"], next(reversed(task["attempts"]), None)
     if state in {State.PENDING, State.UNKNOWN}:
         state = ". ".join([state, " ".join(task["notes"])]).strip()
@@ -92,6 +101,39 @@ def show_task(  # noqa: PLR0913 - options by name
         state += f" since {datetime.fromisoformat(since):%Y-%m-%d %H:%M:%S} UTC"
     console.print(Text(f"task state: {readable(state)}"), soft_wrap=True)
     _raise_if_incomplete(cluster, outcome)
+
+
+def _missing(
+    cluster: Cluster, searched: Mapping[str, dict[str, Any]], attempts: Sequence[ShownAttempt]
+) -> Iterator[str]:
+    """Describe the output of a task that the ``searched`` logs, by name, do not show."""
+    for name, log in searched.items():
+        if log["omitted"]:
+            total = log["omitted"] + len(log["entries"])
+            yield f"the first {log['omitted']} of {total} entries of {name} are left out; add --lines {total}"
+    services: dict[str, None] = {}
+    for number, attempt in enumerate(attempts, 1):
+        if not (attempt["node"] and attempt["started"]):
+            continue
+        node, _, host = logical(attempt["node"]).partition("@")
+        own = {
+            name: log for name, log in searched.items() if re.match(rf"worker-{node}(\.\w|-\d+)?(@|$)", name)
+        }
+        own = {name: log for name, log in own.items() if name.endswith(f"@{host}")} or own
+        begins = min((log["begins"] for log in own.values() if log["begins"]), default=0)
+        ran = f"attempt {number} ran on {node}@{host}"
+        if not own:
+            yield f"{ran}, whose log was not searched"
+        elif begins > datetime.fromisoformat(attempt["started"]).timestamp() + 1:  # the start is rounded
+            oldest = f"{datetime.fromtimestamp(begins, UTC):%Y-%m-%d %H:%M:%S} UTC"
+            yield f"{ran}, whose log has been rotated and now begins at {oldest}"
+        else:
+            services[f"worker-{node}"] = None
+    for service in services:
+        yield (
+            "a subprocess, a thread and the app's own log format name no task; their lines are in "
+            + cluster.command(f"logs --service {service} --lines 1000")
+        )
 
 
 def last_lines(

@@ -329,6 +329,15 @@ PATCHES: Final = (
         evidence=(NOT_A_BUG,),
     ),
     Patch(
+        "worker.log_formats:patch_log_formats",
+        fixes="Printed text and the lines of ordinary loggers do not name their task.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=("celery._state:get_current_worker_task", "celery.app.defaults:DEFAULT_PROCESS_LOG_FMT"),
+        test="test_text_names_the_running_task_unless_the_app_has_its_own_format",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.task_log:patch_task_log",
         fixes="Logging that a task was received and succeeded takes a third of a short task's time. The log"
         " lines omit the sender and include up to 1,024 characters of the result.",

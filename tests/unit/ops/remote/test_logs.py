@@ -67,3 +67,45 @@ def test_keeps_the_cursors_of_a_host_that_misses_a_poll(
     with pytest.raises(KeyboardInterrupt):
         logs.show(inventory.load(), "", lines=5, follow=True, console=Console(quiet=True))
     assert cursors[-1] == {"h1": {"beat": "7"}}
+
+
+def printed_for_task(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, node: str, **searched: list[object]
+) -> list[str]:
+    """Print a task that started at second 100. Each log is given as its begin, omitted count and entries."""
+    found = [
+        {
+            "service": f"worker-{name}",
+            "begins": begins,
+            "omitted": omitted,
+            "entries": [{"time": time, "lines": [line]} for time, line in entries],
+        }
+        for name, (begins, omitted, *entries) in searched.items()
+    ]
+    attempt = {"state": "STARTED", "node": node, "started": "1970-01-01T00:01:40+00:00", "ended": None}
+    monkeypatch.setattr(session, "describe_task", lambda *_: {"state": "STARTED", "attempts": [attempt]})
+    outcome, file = Outcome({Task.READ_LOGS: {"h1": {"services": [], "logs": found}}}, []), io.StringIO()
+    logs.show_task(inventory.load(), "7", "", entries=9, console=Console(file=file), fetch=lambda *_: outcome)
+    return [line.rpartition("| ")[2] for line in file.getvalue().splitlines()[:-1]]
+
+
+def test_a_tasks_entries_keep_the_order_of_their_log(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cpu = [50, 0, (101, "start"), (101, "parse"), (100, "clock was set back"), (101, "all done")]
+    *lines, note = printed_for_task(inventory, monkeypatch, "cpu.b@h1", io=[50, 0, (102, "retry")], cpu=cpu)
+    assert lines == ["start", "parse", "clock was set back", "all done", "retry"]
+    assert "subprocess" in note
+    assert "logs --service worker-cpu" in note
+
+
+def test_says_which_entries_of_a_task_are_missing(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert printed_for_task(inventory, monkeypatch, "cpu@h1", cpu=[120, 4, (121, "end")])[1:] == [
+        "note: the first 4 of 5 entries of worker-cpu@h1 are left out; add --lines 5",
+        "note: attempt 1 ran on cpu@h1, whose log has been rotated and now begins at 1970-01-01 00:02:00 UTC",
+    ]
+    assert printed_for_task(inventory, monkeypatch, "web@pod", cpu=[120, 0]) == [
+        "note: attempt 1 ran on web@pod, whose log was not searched"
+    ]

@@ -9,7 +9,7 @@ import socket
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from celery import current_task, signals
+from celery import current_app, signals
 
 from clusterkit.runtime.contract.node_name import logical
 
@@ -65,7 +65,7 @@ class JsonLines(logging.Formatter):
 
 
 def _task(record: logging.LogRecord) -> dict[str, str | None]:
-    task = current_task
+    task = current_app.current_worker_task  # not a task that it calls as a function
     if task and task.request.id:
         return {"task": task.name, "task_id": task.request.id, "root_id": task.request.root_id}
     arguments = record.args if isinstance(record.args, dict) and record.name.startswith("celery") else {}

@@ -15,13 +15,14 @@ import functools
 import logging
 import logging.handlers
 import os
+import sys
 import time
 from collections import deque
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from celery.app.log import TaskFormatter
-from celery.utils.log import ColorFormatter
+from celery.utils.log import ColorFormatter, LoggingProxy
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
@@ -43,6 +44,8 @@ class _Line(NamedTuple):
     level: str
     """Empty if ``text`` is a whole line from the app's own formatter."""
     text: str
+    is_open: bool = False
+    """The line is printed text whose newline has not been written yet."""
 
 
 Lines = deque[_Line]
@@ -57,6 +60,9 @@ def begin() -> Lines:
             for handler in getattr(logger, "handlers", ()):
                 if _writes_its_format(handler) and getattr(handler.format, "func", None) is not _format:
                     handler.format = functools.partial(_format, handler, handler.format)
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, LoggingProxy) and getattr(stream.write, "func", None) is not _write:
+                stream.write = functools.partial(_write, stream.write)
         _attached_in.add(pid)
     lines: Lines = deque(maxlen=_MAX_LINES)
     current.set(lines)
@@ -90,11 +96,26 @@ def _format(
     return written
 
 
+def _write(original: Callable[[str | bytes], int], data: str | bytes) -> int:
+    """Write ``data``, and join the pieces of a printed line. Celery logs each argument of `print` apart."""
+    lines = current.get()
+    before = lines[-1] if lines else None
+    written = original(data)
+    if not lines or not lines[-1].level:
+        return written
+    if before and before.is_open and lines[-1] is not before:
+        piece = lines.pop().text
+        lines[-1] = before._replace(text=(before.text + piece)[-_LONGEST:])
+    if lines[-1] is not before or before.is_open:
+        lines[-1] = lines[-1]._replace(is_open=data[-1:] not in ("\n", b"\n"))
+    return written
+
+
 def text(lines: Lines) -> str:
     """Return the masked end of ``lines``. A line in a stock format has only its UTC time and its level."""
     texts: list[str] = []
     left, secrets = LONGEST_LOG, masking.running.get()
-    for created, level, line in reversed(lines.copy()):
+    for created, level, line, _ in reversed(lines.copy()):
         label = f"{time.strftime('%H:%M:%S', time.gmtime(created))} {level} " if level else ""
         texts.append(label + masking.masked(line, secrets, last=left))
         left -= len(label) + len(line) + 1

@@ -10,6 +10,7 @@ from logging.handlers import QueueHandler
 from queue import Queue
 
 import pytest
+from celery.utils.log import LoggingProxy
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
@@ -49,6 +50,17 @@ def test_keeps_once_what_the_apps_filters_let_pass(logger: logging.Logger) -> No
     assert reference() is None
     first, second, error = log_lines.text(lines).splitlines()
     assert (first[9:], second[9:], error) == ("ERROR an argument", "ERROR failed", "KeyError: 1")
+
+
+def test_joins_the_pieces_of_a_printed_line(logger: logging.Logger, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stdout", LoggingProxy(logger, logging.WARNING))
+    lines = log_lines.begin()
+    print("a", 3)  # noqa: T201
+    print("b", end="")  # noqa: T201
+    logger.error("logged")
+    print("c", 4, sep="=")  # noqa: T201
+    shown = [line[9:] for line in log_lines.text(lines).splitlines()]
+    assert shown == ["WARNING a 3", "WARNING b", "ERROR logged", "WARNING c=4"]
 
 
 @pytest.mark.parametrize("padding", [0, 100_000])
