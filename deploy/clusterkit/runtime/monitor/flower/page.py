@@ -150,6 +150,7 @@ class Page(BaseHandler):
             "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",
+            "message": None,
             "error": "",
             "unavailable": "",
         }

@@ -25,6 +25,7 @@ from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import receivers
 from clusterkit.runtime.monitor.exporter import Broker, Certificates
+from clusterkit.runtime.monitor.flower import journal
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
@@ -61,6 +62,7 @@ class Site:
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
+        self.journal = journal.Journal(self.admin_store, Path(journal.FILE))
         self.recorder: Recorder | None = None
         self.dropped: deque[str] = deque()
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
