@@ -413,6 +413,8 @@ class Report:
     """By task name."""
     started: float = 0
     """The Unix time at which the node's process started. Earlier attempts on this node are over."""
+    occupants: dict[str, dict[str, int]] = field(default_factory=dict)
+    """Queue -> task name -> the slots that it occupies now."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -28,7 +28,7 @@ from clusterkit.runtime.core.config.profiles import LONG_TASK
 from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util import host_capacity
-from clusterkit.runtime.worker.node import running, standstill
+from clusterkit.runtime.worker.node import occupancy, running, standstill
 from clusterkit.runtime.worker.node.workload import slot_usage
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, is_consuming
 
@@ -61,6 +61,7 @@ class Reporter:
         if self._store is None:
             return
         self._watch = standstill.Watch(self._store, consumer.hostname)
+        self._occupancy = occupancy.Occupancy()
         counters.expect(consumer.app.tasks)
         if isinstance(consumer.pool, solo.TaskPool):
             # Its loop is blocked while a task runs. A thread is safe, because this pool does not fork.
@@ -130,7 +131,8 @@ class Reporter:
             started=_STARTED,
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
-        return replace(report, standstill=self._watch.measure(of_all_names))
+        occupants = self._occupancy.measure(of_all_names)
+        return replace(report, standstill=self._watch.measure(of_all_names), occupants=occupants)
 
     def _check_clock(self) -> float:
         ahead = counts.clock_ahead(self._store)
