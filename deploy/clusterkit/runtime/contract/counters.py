@@ -42,6 +42,8 @@ SOLO: Final = f"{INDEX}:solo:"
 #: The last report of a node in degraded mode (`Degraded`). It lasts for the default `failed_max_days`.
 DEGRADED: Final = f"{INDEX}:degraded:"
 _DEGRADED_KEPT: Final = 14 * 86_400
+#: Who runs a deployment, and the lease that the command renews while it lives.
+DEPLOYER, DEPLOYER_LEASE = f"{INDEX}:deployer", f"{INDEX}:deployer:lease"
 #: Written by each deployment (`Expected`).
 EXPECTED: Final = "clusterkit:expected"
 
