@@ -46,7 +46,7 @@ class Backlog:
         """Create the backlog from an item of ``/api/queues``, listed with `SAMPLES` and `COLUMNS`."""
         acknowledged = (item.get("message_stats") or {}).get("ack_details")
         return cls(
-            item.get("consumers", 0), _series(item.get("messages_ready_details")), _series(acknowledged)
+            item.get("consumers", 0), series(item.get("messages_ready_details")), series(acknowledged)
         )
 
     @property
@@ -128,7 +128,8 @@ def _longest_mean_run(name: str, nodes: Collection[Report]) -> float:
     return max((ran.sum / max(sum(ran.buckets), 1) for ran in runs), default=0)
 
 
-def _series(details: dict[str, Any] | None) -> tuple[int, ...]:
+def series(details: dict[str, Any] | None) -> tuple[int, ...]:
+    """Return the samples in one of the API's `*_details`, oldest first."""
     samples = sorted((details or {}).get("samples", ()), key=lambda sample: sample["timestamp"])
     return tuple(sample["sample"] for sample in samples)
 
