@@ -11,7 +11,7 @@ import socket
 import time
 from typing import TYPE_CHECKING, Any
 
-from amqp.exceptions import IrrecoverableConnectionError
+from amqp.exceptions import InternalError, IrrecoverableConnectionError
 
 if TYPE_CHECKING:
     import kombu
@@ -33,6 +33,19 @@ def has_other_nodes(connection: kombu.Connection, cluster: ClusterFile | None) -
     return len(connection.alt) > 1 or bool(cluster and cluster.existing_broker)
 
 
+def lost_errors(connection: kombu.Connection) -> tuple[type[Exception], ...]:
+    """Return the errors after which a new connection may succeed.
+
+    py-amqp calls an internal error (541) irrecoverable, but it is a fault of one node, such as a full disk.
+    """
+    return (InternalError, *connection.recoverable_connection_errors)  # type: ignore[misc, unused-ignore]
+
+
+def is_fault_of_node(error: Exception) -> bool:
+    """Return whether a lost connection's node may still accept connections, so that another is better."""
+    return isinstance(error, (InternalError, socket.timeout))  # not `TimeoutError` before Python 3.10
+
+
 def was_closed_while_idle(connection: Any) -> bool:
     """Return whether the peer has closed an open ``connection``. Call this before each publish."""
     last, connection.clusterkit_used_at = getattr(connection, "clusterkit_used_at", 0.0), time.monotonic()
@@ -41,7 +54,7 @@ def was_closed_while_idle(connection: Any) -> bool:
     try:
         with contextlib.suppress(socket.timeout):  # not `TimeoutError` before Python 3.10
             connection.drain_events(timeout=0)
-    except connection.recoverable_connection_errors:
+    except lost_errors(connection):
         return True
     return False
 

@@ -30,6 +30,7 @@ from clusterkit.runtime.contract.queues import (
     EXCHANGE,
     REVOKES,
 )
+from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.backend import store_of
 from clusterkit.runtime.errors import NotAllowedError
@@ -150,7 +151,7 @@ class Control(celery.app.control.Control):
             if acquired.connected:
                 try:
                     acquired.channel().close()
-                except acquired.recoverable_connection_errors:
+                except connecting.lost_errors(acquired):
                     acquired.collect()
             yield acquired
 

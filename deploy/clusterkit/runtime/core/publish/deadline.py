@@ -86,10 +86,10 @@ class TimedProducer(kombu.Producer):
                 raise
             except MessageNacked as error:  # a full queue: the connection is fine
                 problem: Exception = error
-            except self.connection.recoverable_connection_errors as error:
+            except connecting.lost_errors(self.connection) as error:
                 problem = error
                 self._drop_connection()
-                if isinstance(error, _TIMED_OUT):  # this node may be cut off from the others
+                if connecting.is_fault_of_node(error):
                     self.connection.maybe_switch_next()
                 if others and seconds is not None:  # without a deadline, keep the long timeout
                     node_timeout = next_timeout

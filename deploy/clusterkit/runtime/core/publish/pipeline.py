@@ -146,7 +146,7 @@ class Pipeline:
         self._window = window
         self._timeout = timeout
         self._connection = connection or app.connection_for_write()
-        self._lost: tuple[type[Exception], ...] = self._connection.recoverable_connection_errors  # type: ignore[assignment, unused-ignore]
+        self._lost = connecting.lost_errors(self._connection)
         self._channel: Any = None
         self._tag = 0
         #: Delivery tag -> message, as sent on this connection.
@@ -322,7 +322,7 @@ class Pipeline:
             act(*args)
         except self._lost as error:
             self.close()
-            if isinstance(error, TimeoutError):  # the node is stuck, or cut off from the others
+            if connecting.is_fault_of_node(error):
                 self._connection.maybe_switch_next()
                 self._next_node_timeout = min(self._next_node_timeout * NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT)
             self._node_timeout = self._next_node_timeout

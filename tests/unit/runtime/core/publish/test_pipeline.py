@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from amqp import Connection
-from amqp.exceptions import AccessRefused
+from amqp.exceptions import AccessRefused, InternalError
 
 from clusterkit.runtime.core.publish import pipeline
 from clusterkit.runtime.core.publish.pipeline import Message, Pipeline
@@ -263,6 +263,20 @@ def test_messages_are_resent_to_another_node_if_one_stops_reading(clock: Clock, 
     assert [number for number, _ in reported.outcomes] == [1, 2, 3, 4]
     assert len(broker.written) == 4
     assert broker.timeout == 6.0
+
+
+def test_messages_are_resent_to_another_node_after_an_internal_error(
+    clock: Clock, reported: Reported
+) -> None:
+    def fail() -> None:
+        raise InternalError
+
+    broker, pipe = opened(clock, reported, nodes=3)
+    broker.answers.append(fail)
+    broker.reply("basic_ack", 3, True)
+    pipe.finish()
+    assert (broker.node, len(broker.written)) == (1, 6)
+    assert reported.outcomes == [(1, None), (2, None), (3, None)]
 
 
 def test_node_timeout_is_capped(clock: Clock, reported: Reported) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import kombu
 import pytest
+from amqp.exceptions import InternalError
 from celery import Celery
 from celery.app.trace import build_tracer
 from kombu.transport import memory
@@ -105,8 +106,19 @@ def test_other_nodes_are_tried_after_a_lost_connection(monkeypatch: pytest.Monke
     assert tries.given == [15, 4, 5]
 
 
-def test_a_worker_sends_the_next_step_of_a_chain_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    tries = Publishes(monkeypatch, *[(5, LOST)] * 10, (0, None))
+def test_an_internal_error_moves_the_publish_to_the_next_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    Publishes(monkeypatch, (0, InternalError()), (0, None))
+    sender = producer(3)
+    monkeypatch.setattr(sender.connection, "maybe_switch_next", switch := Mock())
+    assert sender.publish("", retry=True) == "confirmed"
+    switch.assert_called_once()
+
+
+@pytest.mark.parametrize("error", [LOST, InternalError()], ids=["lost", "541"])
+def test_a_worker_sends_the_next_step_of_a_chain_after_an_outage(
+    monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    tries = Publishes(monkeypatch, *[(5, error)] * 10, (0, None))
     app = protect(Celery("unit", broker="memory://", set_as_current=False))
     app.conf.task_queues = [kombu.Queue("celery")]
 
