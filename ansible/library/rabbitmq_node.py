@@ -10,7 +10,8 @@ States:
     startable: Fail if `program` is missing, or if the node would not join `members`, judging by `found`:
         the results of `inspected` from all hosts.
     joined: Wait until the node accepts clients and exactly `members` are running. Returns `version`.
-    described: Returns `version`, `erlang`, and the disabled feature `flags` that the kit would enable.
+    described: Returns `version`, `erlang`, whether the node has `khepri`, and the disabled feature `flags`
+        that the kit would enable.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     NotUpError,
     View,
     disabled_flags,
+    has_khepri,
     version_of,
     wait_for_node,
 )
@@ -202,6 +204,7 @@ def describe(_: Mapping[str, Any], api: Api) -> dict[str, Any]:
         "version": overview["rabbitmq_version"],
         "erlang": overview["erlang_version"],
         "flags": disabled_flags(api),
+        "khepri": has_khepri(api),
     }
 
 

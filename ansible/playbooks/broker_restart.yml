@@ -4,6 +4,7 @@
 #   broker_version       the RabbitMQ package version to install, or empty
 #   broker_bundle        the bundle that provides it, or empty
 #   broker_khepri        whether to migrate to Khepri first
+#   broker_khepri_last   whether to migrate to Khepri after the upgrade
 #   broker_gate_timeout  seconds to wait, per broker, until it is safe to stop
 # All drained nodes are revived first: their queue members are offline, so no other node would be safe to stop.
 - name: Preparation
@@ -56,3 +57,15 @@
         name: rabbitmq
         tasks_from: definitions
       when: broker_version | length > 0
+
+- name: Metadata
+  hosts: brokers
+  any_errors_fatal: true
+  tasks:
+    - name: Move to Khepri, which boots with a majority of the nodes
+      ansible.builtin.include_role:
+        name: rabbitmq
+        tasks_from: khepri
+      vars:
+        rabbitmq_restart_timeout: "{{ broker_gate_timeout }}"
+      when: broker_khepri_last

@@ -160,7 +160,7 @@ def test_rolling_upgrade_loses_no_task(lab: LabCluster, series: str) -> None:
     assert lab.broker().version().startswith(series)
     flags = {flag["name"]: flag["state"] for flag in lab.administrator().get("feature-flags")}
     assert flags[f"rabbitmq_{series}.0"] == "enabled"
-    assert flags["khepri_db"] == {"4.2": "disabled", "4.3": "enabled"}[series]
+    assert flags["khepri_db"] == "enabled"
 
 
 @pytest.mark.usefixtures("repository")

@@ -40,7 +40,7 @@ _LOGGED_LINES = 30
 POLL = 0.2
 
 # With this feature flag, a 4.0 node that holds an exclusive bound queue fails to restart.
-# Only the upgrade from 4.2 enables it (tasks/khepri.yml).
+# Only the upgrade to 4.2 or later enables it (tasks/khepri.yml).
 _KHEPRI = "khepri_db"
 
 
@@ -132,6 +132,13 @@ def disabled_flags(api: Api) -> list[str]:
         for flag in api.request("GET", "feature-flags")
         if flag["state"] == "disabled" and flag["stability"] != "experimental" and flag["name"] != _KHEPRI
     ]
+
+
+def has_khepri(api: Api) -> bool:
+    """Return whether the cluster keeps its metadata in Khepri."""
+    return any(
+        flag["name"] == _KHEPRI and flag["state"] == "enabled" for flag in api.request("GET", "feature-flags")
+    )
 
 
 def path_of(*parts: str) -> str:

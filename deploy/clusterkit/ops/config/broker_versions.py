@@ -91,6 +91,8 @@ class Offer:
     """The version of the Erlang package after the upgrade."""
     flags: tuple[str, ...] = ()
     """Feature flags that are not enabled."""
+    khepri: bool = False
+    """Whether the node keeps its metadata in Khepri."""
 
     @classmethod
     def of(cls, host: str, node: dict[str, Any], package: dict[str, Any]) -> Self:
@@ -105,6 +107,7 @@ class Offer:
             order=package["order"],
             erlang=erlang or node["erlang"],
             flags=tuple(node["flags"]),
+            khepri=node.get("khepri", False),
         )
 
     @classmethod
@@ -178,6 +181,17 @@ def needs_khepri(offers: list[Offer]) -> bool:
     """Return whether to migrate to Khepri first. A partly upgraded cluster has already been migrated."""
     steps = (STEPS.get((parts(offer.running)[:2], parts(offer.candidate)[:2])) for offer in offers)
     return all(step and step.khepri for step in steps)
+
+
+def ends_with_khepri(offers: list[Offer], plugins: Collection[str]) -> bool:
+    """Return whether to migrate to Khepri last, which needs only a majority of the brokers to boot.
+
+    Khepri is stable from 4.2. With federation, a migrated node can crash at boot before 4.2.9
+    (https://github.com/rabbitmq/rabbitmq-server/issues/16843).
+    """
+    oldest = (4, 2, 9) if any("federation" in plugin for plugin in plugins) else (4, 2, 0)
+    versions = (parts(offer.candidate if offer.due else offer.running) for offer in offers)
+    return not any(offer.khepri for offer in offers) and all(oldest <= each < (4, 3, 0) for each in versions)
 
 
 def describe_steps(running: str, wanted: str, command: str = "clusterkit broker upgrade") -> str:

@@ -8,7 +8,15 @@ from unittest.mock import Mock
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config.broker_versions import ERLANG, STEPS, Offer, needs_khepri, problems, validate
+from clusterkit.ops.config.broker_versions import (
+    ERLANG,
+    STEPS,
+    Offer,
+    ends_with_khepri,
+    needs_khepri,
+    problems,
+    validate,
+)
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health.preflight import preflight
 from clusterkit.ops.remote import session
@@ -164,6 +172,20 @@ def test_new_broker_must_be_compatible_with_the_others_and_its_erlang(
     found = problems([Offer.of_new("h4", package, others)])
     assert refused in "".join(found)
     assert bool(found) == bool(refused)
+
+
+def test_an_upgrade_to_4_2_ends_with_khepri() -> None:
+    assert ends_with_khepri([offer("4.0.5", "4.2.5-1")], ())
+    assert not ends_with_khepri([offer("4.0.5", "4.1.8-1")], ())
+    assert not ends_with_khepri([offer("4.2.9", "4.3.8-1")], ())  # it migrates first
+    assert not ends_with_khepri([offer("4.0.5", "4.2.5-1")], ["rabbitmq_federation"])
+    assert ends_with_khepri([offer("4.0.5", "4.2.9-1")], ["rabbitmq_federation"])
+
+
+def test_a_cluster_that_runs_4_2_with_mnesia_is_migrated_once() -> None:
+    upgraded = Offer("h1", "4.2.9", "4.2.9-1", "4.2.9-1", "same", "27.3")
+    assert ends_with_khepri([upgraded], ())
+    assert not ends_with_khepri([replace(upgraded, khepri=True)], ())
 
 
 def test_migrates_to_khepri_only_before_the_first_broker_leaves_4_2() -> None:

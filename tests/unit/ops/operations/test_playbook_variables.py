@@ -104,6 +104,7 @@ SWITCHES: dict[str, Any] = {
     "broker_hosts": ("h1",),
     "broker_gate_timeout": 1,
     "broker_khepri": True,
+    "broker_khepri_last": True,
     "broker_host": "h1",
     "cluster_services": [],
 }

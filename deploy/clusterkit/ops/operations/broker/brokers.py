@@ -122,18 +122,22 @@ def upgrade(
         )
         waiting = {offer.host: offer for offer in offers if offer.due}
         kept = {offer.host: offer.installed for offer in offers if not offer.due}
-        if not waiting:
+        migrates = broker_versions.ends_with_khepri(offers, cluster.rabbitmq_plugins)
+        if not waiting and not migrates:
             return RestartResult((), (), progress.seconds, kept)
-        _warn_if_only_broker(cluster, "upgraded", console)
+        if waiting:
+            _warn_if_only_broker(cluster, "upgraded", console)
+            variables["broker_version"] = next(iter(waiting.values())).candidate
         variables["broker_khepri"] = broker_versions.needs_khepri(offers)
+        variables["broker_khepri_last"] = migrates
         variables["broker_hosts"] = list(waiting)
-        variables["broker_version"] = next(iter(waiting.values())).candidate
         done = _result(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
         packages = tuple(
             replace(turn, before=_old_version(waiting[turn.host]), after=waiting[turn.host].candidate)
             for turn in done.turns
         )
-        return RestartResult(packages, done.repairs, progress.seconds, kept)
+        migration = ("the metadata has moved from Mnesia to Khepri",) if migrates else ()
+        return RestartResult(packages, (*done.repairs, *migration), progress.seconds, kept)
 
 
 def remove(cluster: Cluster, host: str, console: Console) -> None:
@@ -187,6 +191,7 @@ def _variables(cluster: Cluster, hosts: tuple[str, ...], gate_timeout: int) -> d
         "broker_version": "",
         "broker_bundle": "",
         "broker_khepri": False,
+        "broker_khepri_last": False,
         "broker_gate_timeout": gate_timeout,
     }
 
@@ -243,7 +248,7 @@ def show(cluster: Cluster, done: RestartResult, console: Console) -> None:
             highlight=False,
             soft_wrap=True,
         )
-    else:
+    elif not done.repairs:
         versions = ", ".join(sorted(set(done.kept.values())))
         console.print(
             f"[green]nothing to do[/] all brokers already run {versions}", highlight=False, soft_wrap=True
