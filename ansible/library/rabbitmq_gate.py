@@ -8,7 +8,8 @@ States:
     restartable: Give each quorum queue a member on every node. Wait until all nodes run without alarms, no
         queue would lose its quorum, and no member on another node is down or lagging. If members on this
         node are down, the restart repairs them, and must only keep the other queues' quorum. Returns
-        `changes`, `version`, and `serves`: false if the node has lost its metadata and cannot be drained.
+        `changes`, `version`, and `serves`. That is false if the node has no database or does not answer;
+        then the other nodes are asked instead, and the node cannot be drained.
     synced: Wait until all members of quorum queues have caught up. Members on this node that fail to start
         are deleted and added again, if the queue's other members are healthy. Returns `changes`.
     removable: Fail if removing the node `leaving` would lose a quorum or messages. Returns whether the node
@@ -21,10 +22,10 @@ from __future__ import annotations
 import http.client
 import re
 import time
-import urllib.error
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_broker_phase import QUERY, Phase, Report
 from ansible.module_utils.clusterkit_capabilities import of as capabilities_of
 from ansible.module_utils.clusterkit_quorum import BROKEN, UNKNOWN, critical_queues, members_down
 from ansible.module_utils.clusterkit_rabbitmq import BrokerError, View, version_of
@@ -122,7 +123,7 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     """
     deadline = time.monotonic() + options["timeout"]
     several = len(options["members"]) > 1
-    if _lost_metadata(options, api):
+    if _is_sick(options, api):
         _wait_until_safe(options, lambda: _problems_of_others(options), deadline)
         version = run_cli(options, "rabbitmqctl", "version").stdout.strip()
         return {"changes": [], "version": version, "serves": False}
@@ -140,22 +141,18 @@ def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     return {"changes": changes, "version": version_of(api), "serves": True}
 
 
-def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
-    """Return whether this node has lost its users. Always false in a cluster of fewer than three nodes.
-
-    After its disk has filled up, a RabbitMQ 4.3.6 node runs without its metadata store until it is restarted.
-    """
-    if len(options["members"]) < _MIN_REDUNDANT_MEMBERS:
-        return False
+def _is_sick(options: Mapping[str, Any], api: Api) -> bool:
+    """Return whether this node cannot judge its own restart, because it has no database or is silent."""
     try:
         version_of(api)
-    except urllib.error.HTTPError as error:
-        if error.code == http.HTTPStatus.UNAUTHORIZED:
-            users = run_cli(options, "rabbitmqctl", *_CLI_OPTIONS, "list_users")
-            return not users.returncode and not users.stdout.strip()
     except (OSError, http.client.HTTPException):
-        pass  # the regular checks wait for an unresponsive node
+        return _phase_of(options, options["node"]) in {Phase.DATABASE_STOPPED, Phase.UNKNOWN}
     return False
+
+
+def _phase_of(options: Mapping[str, Any], node: str) -> Phase:
+    done = run_cli(options, "rabbitmqctl", "--node", node, *_CLI_OPTIONS, "eval", QUERY)
+    return Report.parse(done.stdout).phase
 
 
 def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
@@ -166,10 +163,11 @@ def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
     def query(name: str, *arguments: str, command: str = "rabbitmqctl") -> Any:
         return run_cli(options, command, "--node", name, *_CLI_OPTIONS, *arguments)
 
+    if not others:
+        return []
     for name in others:
-        users = query(name, "list_users")
-        if users.returncode or not users.stdout.strip():
-            return [f"{name} is down or has lost its metadata too (stop and start the whole cluster)"]
+        if (phase := _phase_of(options, name)) is not Phase.SERVING:
+            return [f"{name} does not serve either; its phase is {phase} ({remedy(options, 'repair', name)})"]
     if query(others[0], "check_alarms", command="rabbitmq-diagnostics").returncode:
         return ["a disk or memory alarm is in effect"]
     states = _parse_members(query(others[0], "eval", _RAFT_STATES))

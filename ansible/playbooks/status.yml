@@ -1,5 +1,5 @@
 ---
-# Reports each host's units, edited files, disk usage and clock to clusterkit.ops.health.services.
+# Reports each host's units, edited files, broker phase, disk usage and clock to clusterkit.ops.health.services.
 # Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
@@ -11,6 +11,7 @@
         cd /etc/systemd/system; set -- clusterkit-*.service;
         if test -e "$1"; then
         grep -Hs . /run/clusterkit/*.edited;
+        grep -s . /run/clusterkit-rabbitmq-heal/phase;
         df -Pk {{ cluster.home }} /var/log /tmp;
         grep -H '^X-Clusterkit' "$@";
         systemctl --no-pager --timestamp=unix show --property=Id,ActiveState,SubState,MainPID,ActiveEnterTimestamp "$@";

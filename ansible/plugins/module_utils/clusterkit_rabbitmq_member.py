@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ansible.module_utils.basic import AnsibleModule
 
 # `node` and `members` are Erlang names: the host's node, and all nodes that should be in the cluster.
-# `remedies` is advice for error messages: how to `start`, `restart`, `remove` and `replace` a node.
+# `remedies` is advice for error messages: how to `start`, `restart`, `repair`, `remove` and `replace` a node.
 MEMBER: dict[str, Any] = {
     **CONNECTION,
     "node": {"type": "str", "required": True},

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from tests.support.clusters.livecluster import LiveCluster
+from tests.support.fakes import brokerphases
 from tests.support.fakes.brokerapi import ALL, H1, H2, H3, H4, Broker, quorum, write_grow
 
 Call = Callable[..., dict[str, Any]]
+SERVING, STOPPED = brokerphases.output("h1", "serving"), brokerphases.output("h1", "database stopped")
 
 
 @pytest.fixture
@@ -139,20 +141,21 @@ def test_refuses_restart_that_the_cluster_cannot_tolerate(
 @pytest.mark.parametrize(
     ("answers", "refusal"),
     [
-        (("", "operator", "operator", "", f"[{{<<\"cpu\">>,'{H1}',noproc}}]", "[]"), ""),
-        (("",), f"{H2} is down or has lost its metadata too"),
-        (("", f"[{{<<\"cpu\">>,'{H3}',await_condition}}]"), f"members that are down: cpu on {H3}"),
-        (("operator",), "401"),
+        ((STOPPED, SERVING, SERVING, "", f"[{{<<\"cpu\">>,'{H1}',noproc}}]", "[]"), ""),
+        (("", SERVING, SERVING, "", f"[{{<<\"cpu\">>,'{H1}',noproc}}]", "[]"), ""),
+        ((STOPPED,), f"{H2} does not serve either; its phase is database stopped (repair)"),
+        ((STOPPED, SERVING, SERVING, "", f"[{{<<\"cpu\">>,'{H3}',await_condition}}]"), f"down: cpu on {H3}"),
+        ((SERVING,), "401"),
     ],
-    ids=["the others are in step", "another has no users", "another member is stuck", "a wrong password"],
+    ids=["no database", "no answer", "another has no database", "another is stuck", "a wrong password"],
 )
-def test_restarts_node_without_users_if_others_are_in_sync(
+def test_asks_the_other_nodes_about_the_restart_of_a_sick_node(
     run_gate: Call, broker: Broker, tmp_path: Path, answers: tuple[str, ...], refusal: str
 ) -> None:
     broker.refuses_logins = True
     write_eval(tmp_path, *answers)
     (tmp_path / "rabbitmq-diagnostics").symlink_to("rabbitmqctl")
-    result = run_gate("restartable")
+    result = run_gate("restartable", timeout=0)
     assert (result["failed"], result.get("serves", False)) == (bool(refusal), False)
     assert refusal in result.get("msg", "")
 

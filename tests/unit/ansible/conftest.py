@@ -75,6 +75,7 @@ def on_h1(call: Call, broker: Broker) -> Call:
                 "start": "start it",
                 "restart": "restart the node on {host}",
                 "remove": "remove {host}",
+                "repair": "repair",
                 "replace": "replace {host}",
             },
             "timeout": 1,

@@ -1,4 +1,4 @@
-"""Tests for the service that recovers a broker node from network partitions."""
+"""Tests for the service that reports a broker node's phase, and repairs the node."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from clusterkit.runtime.contract.broker_phase import FORCE_LOAD, LAST_PEERS, QUERY, RESTART, Phase, Report
+from tests.support.fakes.brokerphases import node, output, waiting
 from tests.support.harness import eventually
 from tests.support.servers.sharedbroker import SharedBroker
 
@@ -72,34 +74,142 @@ def test_detects_khepri(heal: ModuleType, version: str, other: str, expected: bo
     assert heal.in_khepri({"applications": applications}) is expected
 
 
-def test_reinstalls_majority_check_after_restart_despite_clock_change(
-    heal: ModuleType, monkeypatch: pytest.MonkeyPatch
+class Host:
+    """Runs a healer on h1 against nodes that give the `answers`, on a clock that each check moves by 10 s."""
+
+    def __init__(self, heal: ModuleType, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now, self.wall_clock = 0.0, 1e9
+        self.answers: dict[str, str] = {}
+        self.api: dict[str, Any] = {}
+        self.actions: list[tuple[float, str]] = []
+        self.environment = {"COMMAND": "ctl", "NODE": node("h1"), "REPLICATED": "yes"}
+        self.environment["RUNTIME_DIRECTORY"] = str(directory)
+        monkeypatch.chdir(directory)
+        monkeypatch.setattr(
+            heal, "time", SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.wall_clock)
+        )
+        monkeypatch.setattr(heal, "query_api", lambda _, path: self.api.get(path[: len("nodes?")]))
+        monkeypatch.setattr(heal, "evaluate", self._evaluate)
+        self._names = {RESTART: "restart", FORCE_LOAD: "force", heal._REFUSE_CLIENTS: "refuse"}
+        self._healer = heal.Healer(self.environment)
+
+    def _evaluate(self, _: str, name: str, expression: str) -> str:
+        if expression == QUERY:
+            return self.answers.get(name.partition("@")[2][:2], "")
+        self.actions.append((self.now, self._names.get(expression, "other")))
+        return "ok"
+
+    def serve(self, running: str, version: str = "4.0.5", started: float = 0) -> None:
+        """Let the API answer, and list the hosts ``running`` as such."""
+        applications = [{"name": "rabbit", "version": version}, {"name": "mnesia", "version": "4.23"}]
+        self.api["nodes/"] = {"uptime": 1_000 * (self.now + 10 - started), "applications": applications}
+        self.api["nodes?"] = [{"name": node(name), "running": name in running} for name in ("h1", "h2", "h3")]
+
+    def run(self, seconds: int) -> list[tuple[float, str]]:
+        """Check for ``seconds``, and return all actions so far."""
+        for _ in range(seconds // 10):
+            self.now += 10
+            self._healer.check()
+        return self.actions
+
+
+@pytest.fixture
+def host(heal: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    return Host(heal, tmp_path, monkeypatch)
+
+
+def test_reinstalls_majority_check_after_restart_despite_clock_change(host: Host) -> None:
+    for started in (0, 0, 25, 25):
+        host.serve("h1 h2 h3", "4.3.6", started)
+        host.wall_clock -= 3_600
+        host.run(10)
+    assert host.actions == [(10, "other"), (30, "other")]
+
+
+def test_publishes_the_phase_with_its_time(host: Host, tmp_path: Path) -> None:
+    host.run(10)
+    assert (tmp_path / "phase").read_text() == "phase=1000000000 unknown\n"
+    host.answers["h1"] = output("h1", "booting")
+    host.run(10)
+    assert (tmp_path / "phase").read_text() == "phase=1000000000 booting\n"
+
+
+def test_a_refused_login_causes_no_action(host: Host) -> None:
+    host.answers["h1"] = output("h1", "serving")
+    assert host.run(600) == []
+
+
+def test_restarts_a_node_without_a_database_once_the_disk_has_room_and_backs_off(host: Host) -> None:
+    host.answers["h1"] = output("h1", "database stopped", full=True)
+    assert host.run(20) == [(10, "refuse"), (20, "refuse")]
+    host.answers["h1"] = output("h1", "database stopped")
+    assert host.run(1_000)[2:] == [(30, "restart"), (150, "restart"), (390, "restart"), (870, "restart")]
+
+
+def test_leaves_a_single_broker_without_a_database_to_the_operator(host: Host) -> None:
+    host.environment["REPLICATED"] = ""
+    host.answers["h1"] = output("h1", "database stopped")
+    assert host.run(600) == []
+
+
+def test_forces_the_load_after_a_majority_has_waited_without_interruption(host: Host) -> None:
+    host.answers = {name: waiting(name, "h1 h2") for name in ("h1", "h2")}
+    assert host.run(100) == []
+    host.answers["h2"] = ""
+    host.run(10)
+    host.answers["h2"] = waiting("h2", "h1 h2")
+    assert host.run(130) == [(240, "force")]
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [
+        {"h1": waiting("h1", "h1")},
+        {"h1": waiting("h1", "h1 h2"), "h2": output("h2", "booting", connected="h1 h2")},
+        {"h1": waiting("h1", "h1 h2"), "h2": waiting("h2", "h1 h2", peers="h2 h3")},
+        {"h1": waiting("h1", "h1 h2"), "h2": waiting("h2", "h1 h2", peers="")},
+        {"h1": waiting("h1", "h1 h2", peers="h1 h3"), "h2": waiting("h2", "h1 h2", peers="h2 h3")},
+    ],
+    ids=["alone", "the peer is slow", "the peer ran longer", "no record", "each outlived the other"],
+)
+def test_forces_no_load_without_proof(host: Host, answers: dict[str, str]) -> None:
+    host.answers = answers
+    assert host.run(600) == []
+
+
+def test_records_only_a_majority_that_runs(host: Host, tmp_path: Path) -> None:
+    def record() -> list[str]:
+        host.run(10)
+        return (tmp_path / LAST_PEERS).read_text().split()[1:]
+
+    host.serve("h1 h3")
+    assert record() == [node("h1"), node("h3")]
+    host.serve("h1")
+    host.answers["h1"] = output("h1", "serving", connected="h1", peers="h1 h3")
+    assert record() == [node("h1"), node("h3")]
+    host.api.clear()  # h2 has connected, and may not have the tables yet
+    host.answers["h1"] = output("h1", "serving", peers="h1 h3")
+    assert record() == [node("h1"), node("h3")]
+
+
+def test_restarts_a_node_that_stays_partitioned_from_reachable_nodes(
+    host: Host, heal: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    polls, installed_at = 0, list[int]()
+    host.serve("h1")
+    assert "restart" not in dict(host.run(60)).values()
+    evaluate, reachable = heal.evaluate, f"{node('h2')}\n{node('h3')}\n"
+    monkeypatch.setattr(
+        heal, "evaluate", lambda *args: reachable if args[2] == heal._REACHABLE else evaluate(*args)
+    )
+    assert host.run(10)[-1] == (70, "restart")
 
-    def sleep(seconds: float) -> None:
-        nonlocal polls
-        polls += 1
-        if polls > 4:
-            raise KeyboardInterrupt
 
-    def query_api(*_: Any) -> dict[str, Any]:
-        started = 0 if polls < 3 else 25  # s
-        applications = [{"name": "rabbit", "version": "4.3.6"}]
-        return {"uptime": 1_000 * (10 * polls - started), "applications": applications}
-
-    def evaluate(*_: Any) -> str:
-        installed_at.append(polls)
-        return "<0.1.0>"
-
-    # The clock goes back by an hour at the third poll.
-    clock = {"monotonic": lambda: 10.0 * polls, "time": lambda: 1e9 + 10 * polls - 3_600 * (polls > 2)}
-    monkeypatch.setattr(heal, "time", SimpleNamespace(sleep=sleep, **clock))
-    monkeypatch.setattr(heal, "query_api", query_api)
-    monkeypatch.setattr(heal, "evaluate", evaluate)
-    with pytest.raises(KeyboardInterrupt):
-        heal.watch({"COMMAND": "rabbitmqctl", "NODE": "rabbit@a"})
-    assert installed_at == [1, 3]
+def test_a_real_broker_reports_that_it_serves(heal: ModuleType) -> None:
+    broker = SharedBroker()
+    name = broker.api.request("GET", "overview")["node"]
+    report = Report.parse(heal.evaluate(f"{broker.model.home}/bin/rabbitmqctl", name, QUERY))
+    assert (report.node, report.members, report.connected) == (name, {name}, {name})
+    assert report.phase in {Phase.SERVING, Phase.UNKNOWN}  # a query has 3 s, which a busy machine can miss
 
 
 def test_detection_of_khepri_agrees_with_a_real_broker(heal: ModuleType) -> None:

@@ -1,4 +1,4 @@
-"""Recovers a RabbitMQ node from network partitions that RabbitMQ does not handle itself.
+"""Reports a RabbitMQ node's phase, and repairs what RabbitMQ does not repair and what loses nothing.
 
 * With Khepri (the default since 4.2), `pause_minority` has no effect: a node in the minority accepts clients
   but never confirms their messages. This script disconnects the clients until the node is in a majority.
@@ -6,9 +6,14 @@
   partition never heals (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). The node's clients then miss queues
   declared elsewhere. This script stops a node in the minority. The service manager restarts that node, which
   then copies the metadata from the majority. Quorum queues have their own consensus and lose nothing.
+* After a full disk, a node can run without its database, and fail its clients. This script sends them to the
+  other nodes, and restarts the node once the disk has room.
+* With Mnesia, a majority waits forever for a node that does not return from a power cut. This script boots
+  that majority if `broker_phase` can prove whose tables are the newest.
 
 The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
-USER and PASSWORD (for the management API), CA (a file, or empty) and COMMAND (rabbitmqctl).
+USER and PASSWORD (for the management API), CA (a file, or empty), COMMAND (rabbitmqctl), REPLICATED
+(empty on a single broker) and systemd's RUNTIME_DIRECTORY. The working directory is the node's.
 
 The mode `autoheal` is no alternative, because its minority nodes also accept messages without confirming
 them. Polling a node from outside can take a minute during a partition, and a shorter `net_ticktime` would
@@ -17,6 +22,7 @@ drop a node that is merely busy.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import subprocess
@@ -25,8 +31,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+import broker_phase
 import capabilities
+import durable
 import rabbitmq_api
+from broker_phase import Phase, Report
 
 # Seconds between checks.
 INTERVAL = 10.0
@@ -35,6 +44,8 @@ REQUIRED_CHECKS = 3
 API_TIMEOUT, COMMAND_TIMEOUT = 10, 60
 # Seconds a node may need to stop and start again.
 RESTART_TIMEOUT = 120.0
+# The longest pause between restarts of a node whose database stops again and again, in seconds.
+MAX_BACK_OFF = 3600.0
 
 _REACHABLE = (
     "Running = [atom_to_list(N) || N <- nodes(), rpc:call(N, rabbit, is_running, []) == true],"
@@ -76,6 +87,14 @@ spawn(fun() ->
     Watch(0)
 end).
 """
+# The flag keeps the phase at `database stopped`, so that a restart opens the listeners again.
+_REFUSE_CLIENTS = """
+application:set_env(rabbit, clusterkit_refuses, true),
+[catch lists:map(fun ranch:suspend_listener/1, rabbit_networking:ranch_refs_of_protocol(Name))
+ || Name <- [amqp, 'amqp/ssl']],
+Close = fun(Client) -> rabbit_networking:close_connection(Client, "the node's database has stopped") end,
+length([spawn(fun() -> Close(Client) end) || Client <- rabbit_networking:local_connections()]).
+"""
 
 
 def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
@@ -99,11 +118,11 @@ def query_api(environment: dict[str, str], path: str) -> Any:
         return None
 
 
-def evaluate(command: str, expression: str) -> str:
-    """Evaluate an Erlang expression on the node and return its output, or an empty string on failure."""
+def evaluate(command: str, node: str, expression: str) -> str:
+    """Evaluate an Erlang expression on a node and return its output, or an empty string on failure."""
     try:
         done = subprocess.run(
-            [command, "--quiet", "eval", expression],
+            [command, "--node", node, "--quiet", "eval", expression],
             capture_output=True,
             text=True,
             timeout=COMMAND_TIMEOUT,
@@ -121,34 +140,124 @@ def in_khepri(node: dict[str, Any]) -> bool:
     return capabilities.of(versions["rabbit"]).khepri or "mnesia" not in versions
 
 
+def log(message: str) -> None:
+    """Write a line to the service's log."""
+    sys.stderr.write(f"{message}\n")
+
+
+class Healer:
+    """Checks the local node. Times are monotonic, because the wall clock can be set back."""
+
+    def __init__(self, environment: dict[str, str]) -> None:
+        self._environment, self._node = environment, environment["NODE"]
+        self._phase = Phase.UNKNOWN
+        self._partitioned_checks = 0
+        self._majority_check_at = self._restarted_at = -math.inf
+        self._back_off = 0.0
+        self._chosen_at = math.inf
+
+    def _evaluate(self, expression: str, node: str = "") -> str:
+        return evaluate(self._environment["COMMAND"], node or self._node, expression)
+
+    def _ask(self, node: str) -> Report:
+        return Report.parse(self._evaluate(broker_phase.QUERY, node))
+
+    def check(self) -> None:
+        """Find and publish the node's phase, and repair the node if necessary."""
+        own = query_api(self._environment, f"nodes/{self._node}?columns=applications,uptime") or {}
+        has_api = "uptime" in own
+        nodes = (has_api and query_api(self._environment, "nodes?columns=name,running")) or []
+        running = {node["name"] for node in nodes if node.get("running")}
+        # `rabbitmqctl` takes a second of CPU time. A refused login proves nothing: the password may be new.
+        if self._node in running and 2 * len(running) > len(nodes):
+            report = Report(self._node, Phase.SERVING)
+            remember_peers(running)
+        else:
+            report = self._ask(self._node)
+            # A peer that is connected may still be copying the tables, so none is added here.
+            if report.phase is Phase.SERVING and 2 * len(report.connected) > len(report.members):
+                remember_peers(report.last_peers & report.connected)
+        previous, self._phase = self._phase, report.phase
+        self._publish(previous)
+        self._boot_majority(report)
+        if report.phase is Phase.DATABASE_STOPPED:
+            self._restore_database(report, is_confirmed=previous is report.phase)
+        elif has_api and in_khepri(own):
+            self._require_majority(own["uptime"] / 1000)
+        else:
+            self._rejoin(nodes_to_rejoin(self._node, nodes))
+
+    def _publish(self, previous: Phase) -> None:
+        if self._phase is not previous:
+            log(f"phase: {self._phase}")
+        with contextlib.suppress(OSError):  # the status then calls the phase unknown
+            line = f"phase={time.time():.0f} {self._phase}\n"
+            durable.write(Path(self._environment["RUNTIME_DIRECTORY"], "phase"), line.encode(), 0o644)
+
+    def _require_majority(self, uptime: float) -> None:
+        """Install `_SERVE_WITH_A_MAJORITY` once for each start of the node."""
+        expression = _SERVE_WITH_A_MAJORITY.replace("SERVICE", str(os.getpid()))
+        if self._majority_check_at < time.monotonic() - uptime and self._evaluate(expression):
+            self._majority_check_at = time.monotonic()
+
+    def _rejoin(self, gone: set[str]) -> None:
+        self._partitioned_checks = self._partitioned_checks + 1 if gone else 0
+        # If the other nodes are really down, a restart would not help.
+        if self._partitioned_checks >= REQUIRED_CHECKS and gone <= set(self._evaluate(_REACHABLE).split()):
+            self._partitioned_checks = 0
+            self._restart(f"still partitioned from {', '.join(sorted(gone))} after the network recovered")
+
+    def _restore_database(self, report: Report, *, is_confirmed: bool) -> None:
+        if not self._environment["REPLICATED"]:  # a restart can lose the only copy of a damaged queue
+            return
+        if report.disk_is_full:
+            self._evaluate(_REFUSE_CLIENTS)
+        elif is_confirmed:
+            self._restart("the database has stopped, and the disk has room")
+
+    def _restart(self, reason: str) -> None:
+        """Restart the node, unless the last restart was too recent. That pause doubles each time."""
+        elapsed = time.monotonic() - self._restarted_at
+        if elapsed < self._back_off:
+            return
+        is_repeated = elapsed < 2 * MAX_BACK_OFF
+        self._back_off = min(2 * self._back_off, MAX_BACK_OFF) if is_repeated else RESTART_TIMEOUT
+        self._restarted_at = time.monotonic()
+        log(f"{reason}; restarting the node")
+        self._evaluate(broker_phase.RESTART)
+
+    def _boot_majority(self, own: Report) -> None:
+        """Load this node's tables if a majority has waited for `PATIENCE`, and this node is the one to."""
+        peers = own.connected - {self._node} if own.phase is Phase.WAITING and own.mnesia else ()
+        reports = {self._node: own} | {peer: self._ask(peer) for peer in peers}
+        if not broker_phase.waiting_majority(reports) or broker_phase.last_survivor(reports) != self._node:
+            self._chosen_at = math.inf
+            return
+        self._chosen_at = min(self._chosen_at, time.monotonic())
+        if time.monotonic() - self._chosen_at >= broker_phase.PATIENCE:
+            log(f"booting without {', '.join(sorted(own.members - own.connected))}, which did not return")
+            self._evaluate(broker_phase.FORCE_LOAD)
+            self._chosen_at = math.inf
+
+
+def remember_peers(running: set[str] | frozenset[str]) -> None:
+    """Record in `broker_phase.LAST_PEERS` that the node now runs with the nodes ``running``."""
+    path = Path(broker_phase.LAST_PEERS)
+    try:
+        if not path.exists() or path.read_text(encoding="utf-8").split()[1:] != sorted(running):
+            durable.write(path, " ".join([f"{time.time():.0f}", *sorted(running)]).encode())
+    except OSError:  # an outdated record could choose the wrong node
+        with contextlib.suppress(OSError):
+            path.unlink()
+            durable.flush(path.parent)
+
+
 def watch(environment: dict[str, str]) -> None:
-    """Check the local RabbitMQ node every 10 seconds, forever, and handle network partitions."""
-    command, checks, installed_at = environment["COMMAND"], 0, -math.inf
+    """Check the local RabbitMQ node every 10 seconds, forever."""
+    healer = Healer(environment)
     while True:
         time.sleep(INTERVAL)
-        own = query_api(environment, f"nodes/{environment['NODE']}?columns=applications,uptime") or {}
-        if "uptime" not in own:  # the node is starting, stopping or paused
-            checks = 0
-            continue
-        if in_khepri(own):
-            # Install once per node start. Use the monotonic clock, because the wall clock can be set back.
-            if installed_at < time.monotonic() - own["uptime"] / 1000 and evaluate(
-                command, _SERVE_WITH_A_MAJORITY.replace("SERVICE", str(os.getpid()))
-            ):
-                installed_at = time.monotonic()
-            continue
-        gone = nodes_to_rejoin(
-            environment["NODE"], query_api(environment, "nodes?columns=name,running") or []
-        )
-        checks = checks + 1 if gone else 0
-        # If the other nodes are really down, a restart would not help.
-        if checks < REQUIRED_CHECKS or not gone <= set(evaluate(command, _REACHABLE).split()):
-            continue
-        names = ", ".join(sorted(gone))
-        sys.stderr.write(f"still partitioned from {names} after the network recovered; restarting the node\n")
-        subprocess.run([command, "--quiet", "stop"], timeout=RESTART_TIMEOUT, check=False)
-        checks = 0
-        time.sleep(RESTART_TIMEOUT)
+        healer.check()
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@
     rabbitmq_pending: "{{ __rabbitmq_applied.pending | difference(['rabbitmq-heal']) }}"
 
 # The healer restarts independently of the node.
-- name: Restart the partition healer
+- name: Restart the healer
   ansible.builtin.include_role:
     name: service
     tasks_from: restart

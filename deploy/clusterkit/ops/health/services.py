@@ -24,6 +24,8 @@ from clusterkit.ops.health.models import RETIRING, TIMED_OUT, UNREACHABLE, Hosts
 from clusterkit.ops.health.problems import GROUP_SERVICES
 from clusterkit.ops.remote.playbook import Task
 from clusterkit.ops.state import dev_session
+from clusterkit.runtime.contract.broker_phase import Phase
+from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
 from clusterkit.runtime.util import host_capacity
 
 if TYPE_CHECKING:
@@ -43,6 +45,9 @@ _CLOCK: Final = re.compile(r"now=(\d{10})")
 _UNIT_TAG: Final = re.compile(r"clusterkit-(.+)\.service:X-Clusterkit(\w+)=(.*)")
 #: A `grep` line from the record that each start of a service writes (clusterkit_checksums.py): service, file.
 _EDITED: Final = re.compile(r"/([^/\s]+)\.edited:(.+): ")
+#: The healer's record (`broker_phase.RUNTIME_DIRECTORY`), and the seconds for which it counts.
+_PHASE: Final = re.compile(rf"^phase=(\d+) ({'|'.join(Phase)})", re.MULTILINE)
+_PHASE_LIFETIME: Final = 90
 #: A line of `df -Pk`: size and free space in KiB, and the mount point.
 _DISK: Final = re.compile(r"^\S+ +(\d+) +\d+ +(\d+) +\d+% +(/[^\r\n]*)", re.MULTILINE)
 #: What ssh and Ansible report when a host accepted the connection and then took too long.
@@ -122,7 +127,16 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             if host_capacity.is_full(int(free) * 1024, int(size) * 1024)
         },
         _edited(services, complete),
+        observed=(Phases({host: _phase(complete.get(host, "")) for host in cluster.group("brokers")}),),
     )
+
+
+def _phase(output: str) -> Phase:
+    """Return the broker's phase in a host's ``output``. It is unknown unless its record is recent."""
+    record = _PHASE.search(output)
+    if record and abs(_clock(output) - int(record[1])) <= _PHASE_LIFETIME:
+        return Phase(record[2])
+    return Phase.UNKNOWN
 
 
 def _edited(services: Iterable[ServiceStatus], records: dict[str, str]) -> dict[tuple[str, str], list[str]]:

@@ -16,6 +16,7 @@ from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.state.records.servers import SYSTEM_PATHS
+from clusterkit.runtime.contract import broker_phase
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -151,6 +152,7 @@ class _Node:
             "remedies": {
                 "start": cluster.command("cluster up"),
                 "restart": cluster.command("broker restart --host {host}"),
+                "repair": cluster.command("repair"),
                 "remove": cluster.command("broker remove {host}"),
                 "replace": f"{cluster.command('broker remove {host}')} && {cluster.command('cluster up')}",
             },
@@ -224,11 +226,11 @@ class _Node:
         reads += ["distribution.config"] if self.pki else []
         services = self._services(shapes.fingerprint(*settings.values(), self.secrets.erlang_cookie), reads)
         texts = {**settings, **documents}
-        # Compose needs no partition healer: one machine's network has no partitions.
-        if len(self.members) > 1 and cluster.service_backend != "compose":
+        # Only hosts need the healer: one machine has no partitions, and its nodes boot together.
+        if cluster.on_hosts:
             healer = {
                 name: shapes.static_file("rabbitmq", name)
-                for name in ("heal.py", "capabilities.py", "rabbitmq_api.py")
+                for name in ("heal.py", "broker_phase.py", "capabilities.py", "durable.py", "rabbitmq_api.py")
             }
             services.append(self._healer(healer))
             texts |= healer
@@ -343,9 +345,11 @@ class _Node:
                 "USER": monitor.user,
                 "CA": f"{self.directory}/tls/ca.pem" if self.pki else "",
                 "COMMAND": f"{self.cluster.home}/bin/rabbitmqctl",
+                "REPLICATED": "yes" if len(self.members) > 1 else "",
             },
             "secret_environment": {"PASSWORD": monitor.password},
             "working_directory": self.directory,
+            "unit_settings": [f"RuntimeDirectory={broker_phase.RUNTIME_DIRECTORY}"],
             "priority": 120,  # starts after the node and stops before it
             "after": ["rabbitmq"],
             "start_seconds": 0,

@@ -1,0 +1,1 @@
+../../../deploy/clusterkit/runtime/contract/broker_phase.py

@@ -1,0 +1,1 @@
+../../../../deploy/clusterkit/ops/common/durable.py
