@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 from typer.core import TyperGroup
 
 #: The commands of `clusterkit cluster` that also work without that word.
-SHORT: Final = ("up", "status", "logs")
+SHORT: Final = ("up", "status", "logs", "repair")
 
 
 class _Headed(TyperGroup):
@@ -37,7 +37,7 @@ class Root(_Headed):
 
     headings: ClassVar[dict[str, str]] = {
         "Get started": "init, check, up, status, logs, run, dev, submit, flower, cluster release",
-        "Operate": "cluster, exec, task, failed, queue, schedule, alerts, worker, host, broker",
+        "Operate": "cluster, repair, exec, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle",
     }
@@ -63,5 +63,5 @@ class Cluster(_Headed):
         "Every day": "up, status, logs, release, rollback, releases",
         "Inspect": "plan, preflight, doctor, metrics, audit",
         "Restart and stop": "restart, down, destroy",
-        "Recover and migrate": "backup, restore, takeover, import",
+        "Recover and migrate": "repair, backup, restore, takeover, import",
     }

@@ -26,7 +26,7 @@ from clusterkit.ops.cli import (
     secrets,
     worker,
 )
-from clusterkit.ops.cli.cluster import backup, diagnostics, metrics, plan, release, status, takeover
+from clusterkit.ops.cli.cluster import backup, diagnostics, metrics, plan, release, repair, status, takeover
 from clusterkit.ops.cli.console import (
     confirm,
     print_json,
@@ -396,6 +396,8 @@ def restart(
 app.command()(up)
 app.command("status")(show_status)
 app.command()(logs)
+cluster_commands.command()(repair.repair)
+app.command()(repair.repair)
 cluster_commands.command()(release.release)
 cluster_commands.command()(release.rollback)
 cluster_commands.command()(release.releases)
