@@ -107,7 +107,7 @@ def compose(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeProject
     settings = directory / "group_vars" / "all.yml"
     text = settings.read_text().replace("port_base: 26000", f"port_base: {PORT_BASE}")
     text += "secrets: {KEY: {command: echo a key, as_file: true}}\n"
-    settings.write_text(text + "hooks: {before_release: [id -un]}\n")
+    settings.write_text(text + "hooks: {before_release: [id -un; ls pyproject.toml]}\n")
     disown(NAME)
     project = ComposeProject(directory)
     if (project.home / "compose.env").exists():  # clean up after an interrupted run

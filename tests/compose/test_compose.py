@@ -114,14 +114,19 @@ def test_delayed_task_runs_after_its_countdown(compose: Any) -> None:
     assert time.monotonic() - started >= 2
 
 
+def test_python_in_a_container_runs_in_the_folder_of_an_installable_project(compose: Any) -> None:
+    code = "print(open('pyproject.toml').read())"
+    assert "clusterkit-tasks" in docker("exec", compose.container("worker-io")["Id"], "python", "-c", code)
+
+
 def test_hook_runs_in_the_worker_image_as_the_worker_user(compose: Any) -> None:
     done = audit.entries(loader.load(str(compose.directory), ROOT), 100)
     ran = [hook for entry in done for hook in entry.hooks]
     assert ran[-1] == {
         "hook": "before_release",
-        "command": "id -un",
+        "command": "id -un; ls pyproject.toml",
         "code": 0,
-        "output": "clusterkit-worker\n",
+        "output": "clusterkit-worker\npyproject.toml\n",
     }
 
 

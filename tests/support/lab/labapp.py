@@ -44,7 +44,7 @@ SETTINGS: Final[dict[str, Any]] = {
         "LAB_SECRET": {"command": "echo hunter2-of-the-lab"},
         "LAB_KEY": {"command": "echo key-of-the-lab", "as_file": True},
     },
-    "hooks": {"before_release": ["id -un > migrated-by"]},
+    "hooks": {"before_release": ["id -un > ${CLUSTERKIT_STATE_FOLDER:-.}/migrated-by"]},
     "canary": {"tasks": 10, "seconds": 10},  # the scenario's load is light, and would be watched for minutes
     "writable": ["/srv/reports"],
 }

@@ -5,44 +5,29 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
-import stat
 import sys
 import tempfile
 import zipfile
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from packaging.requirements import Requirement
 
-from clusterkit.ops.build import dependencies, plain_folder, project, repository, requirements
+from clusterkit.ops.build import dependencies, package_folder, plain_folder, project, repository, requirements
 from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
-from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS, MANAGE, PROJECT_FOLDER
+from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from clusterkit.ops.build.requirements import Line
     from clusterkit.ops.inventory.model import AppSource
-
-_PACKAGING_ADVICE: Final = (
-    "if the app needs them, add them in pyproject.toml (see docs/reference/init.md#how-the-app-is-built)"
-)
-_IGNORED: Final = (
-    "files that git ignores, env files and Ansible inventories are left out; list an ignored file that the"
-    " app needs in include_ignored"
-)
-#: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
-_BUILD_FILES: Final = re.compile(
-    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
-)
-_PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{|\$[A-Z_]+@)[^/\s@]+@")
-_MAX_LISTED: Final = 8
 
 
 @dataclass(frozen=True)
@@ -121,21 +106,18 @@ def make(  # noqa: PLR0913
     if (lock and lock.name == "uv.lock") or (is_package and "uv" in tools and not lock):
         lists += (folder / "pyproject.toml",)  # for its sources and indexes
     selection.check(folder)
-    private = selection.private(folder)
     if is_package:
         wheel = build(folder, target / "wheel", python(folder), selection)
-        add_scripts(wheel, folder, name)
-        unpacked = project.left_out(folder, wheel, private)
-        omitted = [path for path in project.left_out(folder, wheel) if path not in unpacked]
-        remarks = _remarks(unpacked, _PACKAGING_ADVICE) + _remarks(omitted, _IGNORED)
+        remarks = package_folder.add(wheel, folder, name, selection.private(folder))
     else:
         _check_extras(source.extras, files)
-        required = dependencies.required_python(lock)
+        required, private = dependencies.required_python(lock), selection.private(folder)
         wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel", required, private)
-        remarks = _remarks(plain_folder.left_out(folder, private), _IGNORED)
+        remarks = project.omission(plain_folder.left_out(folder, private))
     default = folder / "requirements.txt"
     if not named and default not in files and (lines := _lines(default)):
-        _add(wheel, f"{PROJECT_FOLDER}/{IGNORED_REQUIREMENTS}", "\n".join(lines).encode())
+        with zipfile.ZipFile(wheel, "a") as archive:
+            package_folder.write(archive, IGNORED_REQUIREMENTS, "\n".join(lines).encode())
     _check_passwords(wheel)
     groups = dependencies.spelled(groups, folder, lock)
     return App(wheel, source.extras, folder, lists, lock, remarks, source.requirements, groups, selection)
@@ -153,13 +135,6 @@ def _lines(file: Path) -> list[str]:
     ]
 
 
-def _add(wheel: Path, name: str, content: bytes) -> None:
-    member = zipfile.ZipInfo(name)
-    member.external_attr = (stat.S_IFREG | (0o755 if content.startswith(b"#!") else 0o644)) << 16
-    with zipfile.ZipFile(wheel, "a") as archive:
-        archive.writestr(member, content)
-
-
 def _check_extras(extras: str, files: Sequence[Path]) -> None:
     if extras and not any(path.suffix in {".toml", ".lock"} and path.stem != "Pipfile" for path in files):
         raise ReleaseError(
@@ -168,22 +143,11 @@ def _check_extras(extras: str, files: Sequence[Path]) -> None:
         )
 
 
-def add_scripts(wheel: Path, folder: Path, name: str) -> None:
-    """Add `manage.py` and the module of the app ``name`` to ``wheel``, if they are beside its package."""
-    module = re.split("[.:]", name)[0]
-    with zipfile.ZipFile(wheel) as archive:
-        packed = {PurePosixPath(member).parts[0].partition(".")[0] for member in archive.namelist()}
-    if (script := folder / f"{module}.py").is_file() and module not in packed:  # Flask's make_celery.py
-        _add(wheel, script.name, script.read_bytes())
-    if (folder / MANAGE).is_file():  # for hooks
-        _add(wheel, f"{PROJECT_FOLDER}/{MANAGE}", (folder / MANAGE).read_bytes())
-
-
 def _check_passwords(wheel: Path) -> None:
     """Reject a wheel that has a password in a package URL, which every host would get."""
     with zipfile.ZipFile(wheel) as archive:
-        names = [name for name in archive.namelist() if _BUILD_FILES.fullmatch(name)]
-        found = [name for name in names if _PASSWORD.search(_read_build_file(archive, name))]
+        names = archive.namelist()
+        found = [name for name in names if project.has_password(name, partial(archive.read, name))]
     if found:
         raise ReleaseError(
             f"app_source: {PurePosixPath(found[0]).name} has a password in a package URL;"
@@ -191,12 +155,6 @@ def _check_passwords(wheel: Path) -> None:
             next_step="keep the password on this machine only: in ~/.netrc, or in an environment variable"
             " that requirements.txt references as ${NAME}",
         )
-
-
-def _read_build_file(archive: zipfile.ZipFile, name: str) -> str:
-    # Without NULs, the search also works in UTF-16.
-    text = archive.read(name).replace(b"\0", b"").decode(errors="replace")
-    return text.partition("\n\n")[0] if name.endswith("/METADATA") else text
 
 
 def build(
@@ -283,12 +241,3 @@ def _has_build_requirements(folder: Path) -> bool:
         return wanted.name == "setuptools" and not wanted.extras and version(wanted.name) in wanted.specifier
     except (ValueError, PackageNotFoundError):
         return False
-
-
-def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
-    if not missing:
-        return ()
-    named = ", ".join(missing[:_MAX_LISTED])
-    if len(missing) > _MAX_LISTED:
-        named += f", {len(missing) - _MAX_LISTED} more"
-    return (f"the release does not include {named}: {advice}",)

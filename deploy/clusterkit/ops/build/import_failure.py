@@ -59,20 +59,6 @@ def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
     folder, path = Path(cluster.app.location), module.replace(".", "/")
     if ignored := _ignored_module(path, folder, Selection.of(cluster)):
         return ignored
-    for name in (f"{path}.py", f"{path}/", f"src/{path}.py", f"src/{path}/"):
-        if any(folder.glob(f"{name}*.py" if name.endswith("/") else name)):
-            settings = plain_folder.pyproject(folder)
-            cure = f"add {name} to the app's wheel"
-            # A plain folder cannot take its dependencies from a setup.py.
-            is_listed = "dependencies" in settings.get("project", {}) or "poetry" in settings.get("tool", {})
-            if is_listed or (folder / "requirements.txt").exists():
-                cure += (
-                    ", or deploy the whole folder with `package = false` under [tool.uv] in pyproject.toml"
-                )
-            return (
-                f"{name} is in the project, but not in the release",
-                f"{cure} (docs/howto/bring-your-own-app.md)",
-            )
     # Only an installed package lists its modules, so go by the usual names: django-debug-toolbar, PyYAML.
     names = rf"(django|flask|python|py)?{re.escape(module.replace('_', ''))}(binary|python|py)?"
     for requirement, place, line in _unused_requirements(folder, cluster):

@@ -1,4 +1,4 @@
-"""List and copy a project's source files, and find source files that are missing from its wheel."""
+"""List and copy a project's source files, and name those that a release must not have."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import contextlib
 import os
 import re
 import shutil
-import zipfile
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
@@ -16,7 +15,7 @@ from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
 #: Tool artifacts to exclude at any depth, and names to exclude only at the top level.
 _ARTIFACTS: Final = {
@@ -26,9 +25,16 @@ _ARTIFACTS: Final = {
 _TOP_LEVEL_ARTIFACTS: Final = {"build", "dist", "venv"}
 #: Marks a folder that `clusterkit compose export` has written, which holds passwords and an earlier release.
 EXPORT_RECORD: Final = ".clusterkit-export"
-#: Folders that a wheel is expected to omit.
-_TESTS: Final = {"test", "tests"}
-_IMPORT: Final = re.compile(r"^[ \t]*(?:lazy[ \t]+)?(?:from|import)[ \t]+(\w+)", re.MULTILINE)
+#: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
+_BUILD_FILES: Final = re.compile(
+    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
+)
+_PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{|\$[A-Z_]+@)[^/\s@]+@")
+_IGNORED: Final = (
+    "files that git ignores, env files and Ansible inventories are left out; list an ignored file that the"
+    " app needs in include_ignored"
+)
+_MAX_LISTED: Final = 8
 
 
 def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
@@ -132,38 +138,20 @@ def hard_link(source: str | Path, target: str | Path) -> None:
         shutil.copy2(source, target)
 
 
-def left_out(project: Path, wheel: Path, without: Collection[Path] = ()) -> list[str]:
-    """Return the paths that ``wheel`` lacks but the app may need, relative to ``project``.
-
-    These are files inside the packaged folders, and top-level modules that the app imports. Folders end in /.
-    The paths ``without`` are not reported.
-    """
-    with zipfile.ZipFile(wheel) as archive:
-        packed = {PurePosixPath(name) for name in archive.namelist() if ".dist-info/" not in name}
-        modules = (
-            archive.read(str(path)).decode(errors="replace") for path in packed if path.suffix == ".py"
-        )
-        imported = {name for code in modules for name in _IMPORT.findall(code)}
-    tops = {path.parts[0] for path in packed}
-    roots = (root for root in (project, project / "src") if any((root / top).exists() for top in tops))
-    root = next(roots, None)
-    if not root:
-        return []
-    # A script without a suffix, such as ./clusterkit, is no module.
-    modules_here = (top for top in root.iterdir() if top.is_dir() or top.suffix == ".py")
-    used = {top for top in modules_here if top.name.removesuffix(".py") in imported}
-    unused = {top for top in root.iterdir() if top.name not in tops} - used
-    paths = {PurePosixPath(file.relative_to(root).as_posix()) for file in files(root, {*unused, *without})}
-    missing = {
-        path
-        for path in paths - packed
-        if not any(part in _TESTS or part.startswith(".") for part in path.parts)
-    }
-    present = {folder for path in packed for folder in path.parents}
-    prefix = "" if root == project else f"{root.name}/"
-    return sorted({f"{prefix}{_outermost_missing(path, present)}" for path in missing})
+def has_password(name: str, read: Callable[[], bytes]) -> bool:
+    """Return whether a wheel's file ``name`` lists packages, and has a URL with a password."""
+    if not _BUILD_FILES.fullmatch(name):
+        return False
+    # Without NULs, the search also works in UTF-16.
+    text = read().replace(b"\0", b"").decode(errors="replace")
+    return bool(_PASSWORD.search(text.partition("\n\n")[0] if name.endswith("/METADATA") else text))
 
 
-def _outermost_missing(path: PurePosixPath, present: set[PurePosixPath]) -> str:
-    absent = [folder for folder in path.parents if folder not in present]
-    return f"{absent[-1]}/" if absent else str(path)
+def omission(missing: list[str], reason: str = _IGNORED) -> tuple[str, ...]:
+    """Return the build's warning about the ``missing`` paths, if there are any."""
+    if not missing:
+        return ()
+    named = ", ".join(missing[:_MAX_LISTED])
+    if len(missing) > _MAX_LISTED:
+        named += f", {len(missing) - _MAX_LISTED} more"
+    return (f"the release does not include {named}: {reason}",)

@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import app_wheel, interpreter, plain_folder, wheels
+from clusterkit.ops.build import app_wheel, interpreter, package_folder, plain_folder, wheels
 from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.build.wheels import Target
@@ -114,7 +114,7 @@ def build_app(
         report(f"compiling the app for Python {target.python}")
         python = interpreter.executable(target.python)
         app = replace(app, wheel=app_wheel.build(folder, work / "compiled", python, app.selection))
-        app_wheel.add_scripts(app.wheel, folder, cluster.celery_app)
+        package_folder.add(app.wheel, folder, cluster.celery_app, app.selection.private(folder))
     return app, wanted
 
 

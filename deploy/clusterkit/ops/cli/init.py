@@ -112,5 +112,6 @@ def init(
     print_line(f"{'next':10}{change}{program} check")
     print_line(f"{'then':10}{program} up")
     if detected and not package:
-        command = "python manage.py runserver" if (detected.folder / "manage.py").exists() else "COMMAND"
+        manage = detected.folder / "manage.py"
+        command = f"python {quote(os.path.relpath(manage, root))} runserver" if manage.exists() else "COMMAND"
         print_line(f"{'then':10}{program} run -- {command}  # your web process, connected to the cluster")

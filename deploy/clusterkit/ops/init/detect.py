@@ -11,7 +11,7 @@ import re
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import product
+from itertools import chain, filterfalse, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -29,7 +29,7 @@ from clusterkit.runtime.release.checks.rules import every
 from clusterkit.runtime.release.checks.rules.settings import is_followed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
 _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftest)\.py")
 _SAMPLES: Final = re.compile(r"docs?|examples?")
@@ -162,12 +162,15 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
     installs.add(declared, folder)
     installs.add(production, folder)
     django.add_settings(production, folder)
-    hook, place = django.release_hook(root, folder, own_files)
+    migrations = production.migrations | declared.migrations
+    hook, place = django.release_hook(root, folder, own_files, migrations)
     if hook:
         declared.taken.append(f"{place}: `{hook}`, as a hook that runs before each release")
-    for text, origin in (production.migrations | declared.migrations).items():
+    for text, origin in migrations.items():
         if text not in hook and origin != place:
             declared.omitted.append(f"{origin}: `{text}`; run it yourself, or in `hooks`")
+    if not hook and not migrations and (folder / django.ALEMBIC).is_file():
+        declared.omitted.append(f"{django.ALEMBIC}: `alembic upgrade head`; run it yourself, or in `hooks`")
     unread = production.worker.warnings if production.worker and not production.is_borrowed else ()
     problems = tuple(
         dict.fromkeys([*services.warnings, *unread, *_left_behind(services, declared, own_files)])
@@ -326,7 +329,7 @@ def _named_app(app: str, files: list[Path], root: Path) -> tuple[str, Path]:
     # The last part may be an attribute, as in `main.celery`.
     for name in (module, module.rpartition("/")[0]):
         if paths := [path for path in files if path.match(f"{name}.py") or path.match(f"{name}/__init__.py")]:
-            return app, _project_of(min(paths, key=lambda path: len(path.parts)), root)
+            return app, _project_of(min(paths, key=lambda path: len(path.parts)), root, name.split("/")[:1])
     return app, root
 
 
@@ -338,7 +341,7 @@ def _only_app(modules: Modules, root: Path, unread: list[str], result: Translati
     found = {}
     for path, tree in modules.items():
         for variable in _app_variables(tree, makers):
-            folder = _project_of(path, root)
+            folder = _project_of(path, root, imported)
             found[path, variable] = (f"{_module_name(path, folder, imported)}:{variable}", folder)
     if len(found) == 1:
         (((path, variable), (app, folder)),) = found.items()
@@ -429,16 +432,20 @@ def _app_variables(scope: ast.AST, makers: set[str]) -> Iterator[str]:
                 yield from _app_variables(node, makers)
 
 
-def _project_of(file: Path, root: Path) -> Path:
-    # A package may have a module named setup.py.
-    folders = (
-        parent
-        for parent in file.parents
-        if parent.is_relative_to(root) and not (parent / "__init__.py").exists()
-    )
-    return next(
-        (folder for folder in folders if any((folder / name).exists() for name in PROJECT_FILES)), root
-    )
+def _project_of(file: Path, root: Path, imported: Collection[str]) -> Path:
+    """Return the project that has ``file``. ``imported`` are the top-level names of the app's imports."""
+
+    def is_package(folder: Path) -> bool:  # which may have a module named setup.py
+        return (folder / "__init__.py").exists()
+
+    projects = [
+        folder
+        for folder in file.parents
+        if folder.is_relative_to(root) and any((folder / name).exists() for name in PROJECT_FILES)
+    ]
+    # Some projects have a stray __init__.py at their top, but no module imports them by that name.
+    strays = (folder for folder in projects if folder.name not in imported and not is_package(folder.parent))
+    return next(chain(filterfalse(is_package, projects), strays), root)
 
 
 def _module_name(file: Path, folder: Path, imported: set[str]) -> str:
@@ -500,7 +507,8 @@ def _valid(queues: Iterable[str]) -> tuple[str, ...]:
 
 def _python(folder: Path, root: Path) -> tuple[str, str]:
     if specifier := python_version.of_version_file(folder):
-        return "", f"{specifier.strip('=.*')}, from .python-version"
+        version, note = _supported(named := specifier.strip("=.*"), ".python-version")
+        return "" if version == named else version, note
     for (names, pattern), place in product(_PYTHON_FILES.items(), (folder, root)):
         found = {
             match[1]: file.name

@@ -5,35 +5,39 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.build import plain_folder
 from clusterkit.ops.build.declared import shell
 from clusterkit.ops.build.declared.search import DEVELOPMENT
-from clusterkit.runtime.core.config.app_setup import MANAGE
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from clusterkit.ops.init.translate import Translation
 
+ALEMBIC: Final = "alembic.ini"
+_MANAGE: Final = "manage.py"
 _SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
 #: Settings that name a database server. A SQLite file would be in the release, which is read-only on hosts.
 _SERVER: Final = re.compile(r"(?mi)^[^#\n]*(backends\.(postg|mysql|oracle)|database_url|env\.db|\bhost[\"'])")
 
 
-def release_hook(root: Path, folder: Path, modules: list[Path]) -> tuple[str, str]:
+def release_hook(root: Path, folder: Path, modules: list[Path], declared: dict[str, str]) -> tuple[str, str]:
     """Return the command for `before_release` and its source, or two empty strings.
 
     ``folder`` is the app's project in the repository ``root``, and ``modules`` are its Python files.
+    ``declared`` has the place of each migration command that the project's services run.
     """
     for number, line in shell.lines(_text(root / "Procfile")):
         name, _, command = line.partition(":")
-        # The hooks of a package run without the project's other files.
-        can_run = not plain_folder.is_package(folder) or command.split()[:2] == ["python", MANAGE]
-        if name.strip() == "release" and folder == root and can_run:
+        if name.strip() == "release" and folder == root:
             return command.strip(), f"Procfile:{number}"
     manage = _manage(folder)
     if manage and any("DATABASES" in text and _SERVER.search(text) for text in map(_text, modules)):
         return f"python {manage.relative_to(folder)} migrate --noinput", str(manage.relative_to(root))
+    settings = _text(folder / ALEMBIC)
+    if settings and not re.search(r"(?m)^sqlalchemy\.url\W+sqlite", settings):
+        for command in ("alembic upgrade head", "alembic upgrade heads"):
+            if command in declared:
+                return command, declared[command]
     return "", ""
 
 
@@ -62,8 +66,7 @@ def add_settings(production: Translation, folder: Path) -> None:
 
 
 def _manage(folder: Path) -> Path | None:
-    nested = [] if plain_folder.is_package(folder) else sorted(folder.glob(f"*/{MANAGE}"))
-    files = [*folder.glob(MANAGE)] or nested
+    files = [*folder.glob(_MANAGE)] or sorted(folder.glob(f"*/{_MANAGE}"))
     return files[0] if len(files) == 1 and "django" in _text(files[0]).lower() else None
 
 

@@ -13,13 +13,14 @@ from clusterkit.ops.inventory.env_files import SWITCH, UNKNOWN, is_passed, looks
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
     from pathlib import Path
 
     from clusterkit.ops.build.declared.services import Project, Service
 
 #: Files of a real deployment. A local cluster must not get their database, which its hook would migrate.
 _REMOTE: Final = r"(?<![a-z])(prod|production|prd|stage|staging)(?![a-z])"
+_MAX_LISTED: Final = 6
 
 
 class Named(NamedTuple):
@@ -120,7 +121,8 @@ def _production(
     for service in services:
         env_files = {name: values for name, values in service.env_files.items() if own.search(name)}
         variables = {}
-        for name, variable in service.variables.items() if service.commands or service is web else ():
+        runs_app = service is web or any(command.name != "flower" for command in service.commands)
+        for name, variable in service.variables.items() if runs_app else ():
             file = variable.place.partition(":")[0]
             # A private value may come from an env file for development.
             is_known = variable.is_public and UNKNOWN not in variable.value
@@ -139,12 +141,18 @@ def _production(
     production = translate(cleaned, app)
     production.unset = [name for names in omitted.values() for name in names if not name.startswith("-")]
     production.omitted += [
-        f"{place}: {', '.join(names)}, which may be meant for development" for place, names in omitted.items()
+        f"{place}: {_some(names)}, which may be meant for development" for place, names in omitted.items()
     ]
     if missing := [name for name in required if name not in production.secrets]:
         production.common_secrets += missing
-        production.omitted.append(f"the values of {', '.join(missing)}; write them to its secrets.yml")
+        production.omitted.append(f"the values of {_some(missing)}; write them to its secrets.yml")
     return production
+
+
+def _some(names: Collection[str]) -> str:
+    """Name the first few of the variables ``names``. Production's inventory has them all."""
+    more = f" and {len(names) - _MAX_LISTED} more (see all.yml)" if len(names) > _MAX_LISTED else ""
+    return ", ".join(list(names)[:_MAX_LISTED]) + more
 
 
 def _is_secret(name: str, value: str) -> bool:

@@ -144,8 +144,9 @@ class ReleaseHooks:
         output = "\n".join(f"  {line}" for line in end_of(result.output, _TAIL))
         return ReleaseError(
             f"{state[hook]}: hook {hook}: `{result.command}` failed with exit code {result.code}:\n{output}",
-            next_step="fix the hook and run the command again, which reruns the hooks;"
-            " a hook can find the app's files in $CLUSTERKIT_APP_FOLDER",
+            next_step="fix the hook and run the command again, which reruns the hooks; they run in the"
+            f" {'state directory' if self.cluster.working_directory == 'state' else 'folder of app_source'},"
+            " and find the project's files in $CLUSTERKIT_APP_FOLDER",
         )
 
     def _notify(self, variables: dict[str, str], error: ClusterkitError | None) -> None:

@@ -90,6 +90,8 @@ class Manifest(_Async, total=False):
     broker_variables: list[str]  # the environment variables that hold the app's own broker URL
     relative_backend: bool  # whether the app's own result backend is a file with a relative path
     add_ons: list[str]  # those of `facts.ADD_ONS` that the app imports
+    has_own_loader: bool  # whether the app was created with `Celery(loader=...)`
+    tracer: str  # the module of the function that builds the tracers, which run tasks
     migration: str  # the hook command that migrates a Django app's database, or ""
     redis_order: RedisOrder
     own_queues: list[str]  # the kombu queues that exist after the import, and are not for tasks

@@ -80,7 +80,7 @@ class Frame(TypedDict):
 
 def with_short_paths(traceback: str) -> str:
     """Return ``traceback`` with its files relative to site-packages, or to the app's folder in there."""
-    return re.sub(r'(?<=File ")/[^"\n]*/site-packages/(app-source/)?', "", traceback)
+    return re.sub(r'(?<=File ")/[^"\n]*/site-packages/(app-(source|project)/)?', "", traceback)
 
 
 def stack_text(frames: list[Frame]) -> str:

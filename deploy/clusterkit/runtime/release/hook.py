@@ -103,7 +103,7 @@ def prepare(
     """Return a command's environment and directory. ``folder`` is temporary, and must outlast it."""
     variables = with_files(variables)
     variables |= url_variables.resolved(variables, cluster_file)
-    variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
+    variables["CLUSTERKIT_APP_FOLDER"] = str(app_setup.project_folder() or app_setup.installed())
     if directory := app_setup.working_directory(for_hook=True):
         variables[app_setup.STATE_VARIABLE] = str(Path.cwd())
     Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE.format(prefix=sys.prefix), "utf-8")
@@ -111,12 +111,6 @@ def prepare(
     variables |= app_setup.activate(os.environ | variables)
     # Always UTF-8; os.environ would use the locale's encoding.
     return os.environb | {name.encode(): value.encode() for name, value in variables.items()}, directory
-
-
-def _app_folder() -> Path:
-    """Return the app's folder: site-packages, or its subfolder `app-source` if the app is not a package."""
-    own = app_setup.installed(app_setup.APP_FOLDER)
-    return own if own.is_dir() else own.parent
 
 
 @contextlib.contextmanager

@@ -225,9 +225,6 @@ dependencies = %s
 """
 PLAIN = "[project]\nname = 'shop'\nversion = '1'\ndependencies = ['celery']\n"
 POETRY = '[tool.poetry]\npackage-mode = false\n[tool.poetry.dependencies]\npython = "^3.11"\ncelery = "*"\n'
-POETRY_PACKAGE = POETRY.replace("package-mode = false", 'name = "store"\nversion = "1"') + (
-    '[build-system]\nrequires = ["poetry-core"]\nbuild-backend = "poetry.core.masonry.api"\n'
-)
 PIPFILE = '[packages]\ncelery = "*"\n[dev-packages]\npython-dotenv = "*"\n'
 DJANGO_PACKAGES = ["django>=5.2,<6", "django-celery-beat", "django-celery-results"]
 DJANGO_SETTINGS = """\
@@ -422,28 +419,12 @@ CASES = [
     missing_case(
         "file", "app_source", {"requirements/local.txt": "-r ../requirements.txt\npython-dotenv>=1  # ours"}
     ),
-    Case(
-        "_missing_module",
-        "package",
-        "import rates",
-        files={"pyproject.toml": PACKAGE % ["celery"], "src/store/__init__.py": "", "rates.py": ""},
-        run=installed,
-    ),
     missing_case(
         "poetry",
         "dependency_groups",
         {"pyproject.toml": f'{POETRY}[tool.poetry.group.dev.dependencies]\npython-dotenv = "*"'},
     ),
     missing_case("pipenv", "dependency_groups", {"Pipfile": PIPFILE}, prepare=without_requirements),
-    Case(
-        "_missing_module",
-        "package",
-        "import rates",
-        files={"pyproject.toml": POETRY_PACKAGE, "store/__init__.py": "", "rates.py": ""},
-        prepare=without_requirements,
-        run=installed,
-        variant="poetry",
-    ),
     Case(
         "advice",
         "include_ignored",
@@ -581,6 +562,19 @@ def test_the_printed_line_removes_the_problem(case: Case, tmp_path: Path) -> Non
     assert not report.errors, report.text()
     left = [subject for finding in report.findings if finding.id == name for subject in finding.subjects]
     assert not (set(left) & set(subjects) if case.remains else left), report.text()
+
+
+@pytest.mark.long
+def test_each_printed_line_connects_a_producer_that_has_its_own_loader(tmp_path: Path) -> None:
+    app = "from celery.loaders.app import AppLoader\nclass YourLoader(AppLoader): pass\n"
+    app += APP.replace('Celery("shop", ', "Celery(loader=YourLoader, ")
+    project = create(Case("", "", settings=PRODUCERS, files={"shop.py": app}), tmp_path / "project")
+    (error,) = started(loader.load("local", project.root)).errors
+    argument, line = re.findall("`(.*?)`", error.fix)
+    for code in (app.replace("Celery(loader=YourLoader", argument[:-1]), app + line):
+        write(project.root, **{"shop.py": code})
+        report = started(loader.load("local", project.root))
+        assert not report.errors, report.text()
 
 
 def test_a_new_cluster_checks_the_schedule_against_the_scheduler_that_it_follows(tmp_path: Path) -> None:

@@ -1,89 +1,18 @@
-"""Copying a project, and finding the files that a wheel lacks."""
+"""Copying a project."""
 
 from __future__ import annotations
 
 import functools
 import os
-import subprocess
-import sys
-import zipfile
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
 import pytest
 
-from clusterkit.ops.build.project import copy, left_out
+from clusterkit.ops.build.project import copy
 from clusterkit.ops.build.release import tree_digest
 from clusterkit.ops.common.errors import ReleaseError
-
-UV = Path(sys.executable).parent / "uv"
-PROJECT = """
-[build-system]
-requires = ["setuptools>=80"]
-build-backend = "setuptools.build_meta"
-[project]
-name = "company"
-version = "1"
-[tool.setuptools]
-"""
-#: The settings recommended in docs/reference/init.md#how-the-app-is-built.
-EVERYTHING = """
-py-modules = ["settings"]
-packages.find.include = ["company*"]
-package-data."*" = ["**"]
-"""
-
-
-def make(project: Path, tables: str) -> Path:
-    """Create a project with subpackages, data files and tests, and return its wheel."""
-    for name in (
-        "company/__init__.py",
-        "company/tests/test_app.py",
-        "company/build/__init__.py",
-        "company/reports/__init__.py",
-        "company/templates/mail/invoice.html",
-        "company/rates.json",
-        "build/lib/company/old.py",
-        "settings.py",
-        "scripts/unrelated.py",
-        "setup.cfg",
-    ):
-        (project / name).parent.mkdir(parents=True, exist_ok=True)
-        (project / name).touch()
-    (project / "company" / "app.py").write_text("import os\n\nimport settings\n")
-    (project / "pyproject.toml").write_text(PROJECT + tables)
-    subprocess.run([UV, "build", "-q", "--wheel", "--out-dir", project / "dist", project], check=True)
-    return next((project / "dist").glob("*.whl"))
-
-
-@pytest.mark.parametrize(
-    ("tables", "lacks"),
-    [
-        (
-            'packages = ["company"]',
-            ["company/build/", "company/rates.json", "company/reports/", "company/templates/", "settings.py"],
-        ),
-        (EVERYTHING, []),
-    ],
-    ids=["one package", "as documented"],
-)
-def test_lists_the_files_missing_from_the_wheel(tmp_path: Path, tables: str, lacks: list[str]) -> None:
-    assert left_out(tmp_path, make(tmp_path, tables)) == lacks
-
-
-def test_a_script_with_the_name_of_an_imported_module_is_not_missing(tmp_path: Path) -> None:
-    (tmp_path / "company").mkdir()
-    (tmp_path / "tool").write_text("#!/bin/sh")
-    with zipfile.ZipFile(tmp_path / "company.whl", "w") as wheel:
-        wheel.writestr("company/__init__.py", "import tool")
-    assert left_out(tmp_path, tmp_path / "company.whl") == []
-
-
-def test_supports_the_src_layout(tmp_path: Path) -> None:
-    make(tmp_path / "src", 'packages = ["company"]')
-    wheel = next((tmp_path / "src" / "dist").glob("*.whl"))
-    assert "src/company/reports/" in left_out(tmp_path, wheel)
 
 
 @pytest.mark.parametrize("link", [False, True])

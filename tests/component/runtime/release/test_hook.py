@@ -77,10 +77,9 @@ def test_commands_run_in_the_apps_folder_unless_the_release_says_otherwise(tmp_p
         command = 'pwd; echo "$CLUSTERKIT_APP_FOLDER"; echo "${CLUSTERKIT_STATE_FOLDER:-$PWD}"'
         return [*map(Path, run(command, directory=tmp_path, python=python)[0].output.splitlines())]
 
+    assert places() == [tmp_path, packages, tmp_path]  # the app came as a wheel
     (packages / "app-project").mkdir()
-    assert places() == [tmp_path, packages, tmp_path]
-    (packages / "app-project/manage.py").touch()
-    assert places() == [packages / "app-project", packages, tmp_path]
+    assert places() == [packages / "app-project", packages / "app-project", tmp_path]
     (packages / "app-source").mkdir()
     assert places() == [packages / "app-source", packages / "app-source", tmp_path]
     (packages / "clusterkit_release-0.dist-info").mkdir()
@@ -105,7 +104,6 @@ scheduler.scheduler_of(Celery(), lazy=True, schedule_filename="schedule")
 def test_services_run_in_the_apps_folder_and_beat_keeps_its_file(tmp_path: Path, kind: str) -> None:
     python, packages = release(tmp_path)
     (packages / ("app-project" if kind == "package" else "app-source")).mkdir()
-    (packages / "app-project/manage.py" if kind == "package" else packages / "unused").touch()
     variables = {"CLUSTERKIT_DEV_SOURCE": str(tmp_path / "venv")} if kind != "folder" else {}
     output = subprocess.check_output([python, "-c", SERVICE], cwd=tmp_path, env=variables, text=True)
     directory, file = map(Path, output.splitlines())

@@ -97,13 +97,6 @@ def test_ignores_the_projects_python_version_file(tmp_path: Path) -> None:
     assert make(tmp_path, ".").wheel.exists()
 
 
-def test_a_package_brings_its_manage_py(tmp_path: Path) -> None:
-    write(tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "manage.py": "#!/bin/python"})
-    with zipfile.ZipFile(make(tmp_path, ".").wheel) as wheel:
-        assert wheel.read("app-project/manage.py") == b"#!/bin/python"
-        assert wheel.getinfo("app-project/manage.py").external_attr >> 16 & 0o111
-
-
 @pytest.mark.parametrize(
     "project", [PACKAGE, '[project]\ndependencies = ["celery"]'], ids=["package", "folder"]
 )
@@ -118,7 +111,7 @@ def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
     }
     write(tmp_path / "shop", **files, **{"pyproject.toml": project, "src/shop/__init__.py": ""})
     with zipfile.ZipFile(make(tmp_path, "shop").wheel) as wheel:
-        assert b"example.org" not in wheel.read("app-project/ignored-requirements")
+        assert b"example.org" not in wheel.read(app_setup.IGNORED_REQUIREMENTS)
         wheel.extractall(tmp_path / "installed")
     monkeypatch.setattr(app_setup, "installed", (tmp_path / "installed").joinpath)
     manifest = facts.of(Celery(set_as_current=False), [])
@@ -126,16 +119,6 @@ def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
     found = rule.apply(SimpleNamespace(exclude_packages=["left-out"]), manifest)
     assert found
     assert found.subjects == (f"redis is {redis.__version__}, not ==1.0", "own is not installed")
-
-
-def test_packs_an_app_module_that_is_beside_its_package(tmp_path: Path) -> None:
-    """Flask's Celery example has this layout."""
-    write(
-        tmp_path, **{"pyproject.toml": PACKAGE, "src/shop/__init__.py": "", "make_celery.py": "import shop"}
-    )
-    with zipfile.ZipFile(make(tmp_path, ".", "make_celery:app").wheel) as wheel:
-        assert wheel.read("make_celery.py") == b"import shop"
-        assert "shop/__init__.py" in wheel.namelist()
 
 
 def test_project_can_read_its_version_from_git(repo: Path, tmp_path: Path) -> None:

@@ -180,7 +180,7 @@ def test_tells_a_host_from_a_user_or_database_of_that_name(shop: Path) -> None:
         (
             "alembic upgrade head; celery -A shop worker",
             {},
-            "`alembic upgrade`; run it yourself, or in `hooks`",
+            "`alembic upgrade head`; run it yourself, or in `hooks`",
         ),
         ("echo celery -A other worker && celery -A shop worker $MORE", {}, "options in a variable"),
     ],
@@ -258,14 +258,12 @@ def test_lists_what_the_app_wrote_into_its_release(tmp_path: Path) -> None:
     assert check.written_into(tmp_path) == ["shop/new.log", "shop/uploads/"]
 
 
-@pytest.mark.parametrize(
-    ("module", "advice"), [("settings", "add settings/ to"), ("redis", "add the package")]
-)
-def test_names_a_missing_module_that_the_project_has(tmp_path: Path, module: str, advice: str) -> None:
-    write(tmp_path, **{"shop.py": APP, "settings/main.py": "", "redis/redis.conf": ""})
+def test_advises_a_dependency_for_a_missing_module(tmp_path: Path) -> None:
+    write(tmp_path, **{"shop.py": APP, "redis/redis.conf": ""})
     scaffold.init(tmp_path)
-    output = f"h1: failed\n{import_error.summary(ModuleNotFoundError(f'No module named {module!r}'))}"
-    assert import_failure.explain("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
+    error = import_error.summary(ModuleNotFoundError("No module named 'redis'"))
+    explained = import_failure.explain("", f"h1: failed\n{error}", loader.load("local", tmp_path))
+    assert explained.next_step.startswith("add the package that has redis")
 
 
 def project(folder: Path, services: str, **files: str) -> Path:

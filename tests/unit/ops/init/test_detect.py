@@ -74,6 +74,21 @@ def test_lists_the_apps_of_a_monorepo_and_finds_the_project_of_the_chosen_one() 
     assert (found.folder, found.queues) == (apps / "media", ("Media.videos", "mail"))
 
 
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize(
+    ("imports", "app", "folder"),
+    [("config", "config.celery:app", "backend"), ("backend.config", "backend.config.celery:app", "")],
+)
+def test_a_project_may_have_an_init_file(
+    tmp_path: Path, imports: str, app: str, folder: str, named: bool
+) -> None:
+    empty = ("backend/__init__.py", "backend/config/__init__.py", "backend/config/setup.py")
+    files = dict.fromkeys((*empty, "backend/requirements.txt", "docs/requirements.txt"), "")
+    write(tmp_path, **files, **{"backend/config/celery.py": f"from {imports} import x\n{APP}"})
+    found = detect(tmp_path, app if named else "")
+    assert (found.app, found.folder) == (app, tmp_path / folder)
+
+
 def test_asks_which_of_two_apps_in_one_file_to_use(tmp_path: Path) -> None:
     write(tmp_path, **{"shop.py": f"{APP}other = Celery()"})
     with pytest.raises(BadInputError, match=r"several Celery apps: shop:app .* shop:other"):
@@ -114,6 +129,7 @@ def test_separates_configured_queues_from_those_in_calls(tmp_path: Path) -> None
     ("files", "python", "note"),
     [
         ({".python-version": "3.13.1", "runtime.txt": "python-3.12.0"}, "", "3.13, from .python-version"),
+        ({".python-version": "3.10"}, "3.11", "3.10 from .python-version is not supported"),
         ({"Dockerfile": "FROM python:3.12-slim"}, "3.12", "3.12, from Dockerfile"),
         (
             {"Dockerfile.nginx": "FROM nginx", "Dockerfile.web": "FROM python:3.13.2"},

@@ -24,6 +24,7 @@ PRODUCTION = "command: celery -A shop worker -c 8, environment: {MODE: live}"
 MANAGE = 'import django\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.local")'
 POSTGRES = 'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql"}}'
 MIGRATE = "python manage.py migrate --noinput"
+ALEMBIC = "web: alembic upgrade head && uvicorn shop:web\njobs: celery -A shop worker"
 GROUPS = '[project]\ndependencies = ["celery"]\n[dependency-groups]\ndev = ["a"]\njobs = ["b"]\n'
 
 
@@ -202,11 +203,50 @@ def test_equal_worker_nodes_are_written_once(tmp_path: Path) -> None:
         ({"manage.py": MANAGE, "a.py": "DATABASES = {0: dj_database_url.config()}"}, [MIGRATE]),
         ({"manage.py": "import flask_script", "settings.py": POSTGRES}, []),
         ({"Procfile": "release: alembic upgrade head && ./seed"}, ["alembic upgrade head && ./seed"]),
+        ({"Procfile": "release: ./seed", "setup.py": ""}, ["./seed"]),
+        ({"src/manage.py": MANAGE, "a.py": POSTGRES, "setup.py": ""}, [MIGRATE.replace(" m", " src/m", 1)]),
+        ({"Procfile": ALEMBIC, "alembic.ini": "[alembic]"}, ["alembic upgrade head"]),
+        ({"Procfile": ALEMBIC, "alembic.ini": "sqlalchemy.url = sqlite:///shop.db"}, []),
+        ({"Procfile": ALEMBIC}, []),
     ],
 )
 def test_writes_the_migration_hook(tmp_path: Path, files: dict[str, str], hooks: list[str]) -> None:
     init(tmp_path, files)
     assert list(loader.load("production", tmp_path).hooks.before_release) == hooks
+
+
+def test_advises_a_hook_for_alembic_if_no_service_runs_it(tmp_path: Path) -> None:
+    omitted = init(tmp_path, {"alembic.ini": "[alembic]"})["omitted"]
+    assert omitted == ["alembic.ini: `alembic upgrade head`; run it yourself, or in `hooks`"]
+
+
+@pytest.mark.parametrize("others", [{}, {"Dockerfile": "COPY tools /opt/bin"}])
+def test_reads_the_script_of_a_published_image_from_its_only_dockerfile(
+    tmp_path: Path, others: dict[str, str]
+) -> None:
+    files = {
+        "compose.yml": compose("entrypoint: [/opt/bin/jobs.sh]"),
+        "docker/Dockerfile.jobs": "FROM python:3.12\nCOPY tools/ /opt/bin/",
+        "docker/Dockerfile.web": "FROM nginx\nCOPY . /srv",
+        "tools/jobs.sh": "celery -A shop worker -c 7",
+    }
+    init(tmp_path, files | others)
+    assert (worker(tmp_path, "local")[1] == 7) == (not others)
+
+
+def test_production_needs_no_secret_of_flower(tmp_path: Path) -> None:
+    flower = "flower: {image: shop, command: celery -A shop flower, environment: [FLOWER_BASIC_AUTH=$LOGIN]}"
+    init(tmp_path, {"compose.prod.yml": f"{compose(PRODUCTION)[:-1]}, {flower}}}"})
+    assert worker(tmp_path, "production") == ("prefork", 8, {"MODE": "live"})
+
+
+def test_shortens_a_long_list_of_omitted_variables(tmp_path: Path) -> None:
+    variables = json.dumps({f"SETTING_{number}": "a" for number in range(50)})
+    report = init(
+        tmp_path, {"compose.yml": compose(f"command: celery -A shop worker, environment: {variables}")}
+    )
+    assert "SETTING_5 and 44 more" in report["omitted"][-1]
+    assert "SETTING_49" in (tmp_path / "deploy/clusters/production/group_vars/all.yml").read_text()
 
 
 def test_production_gets_djangos_settings_for_production(tmp_path: Path) -> None:

@@ -29,7 +29,8 @@ _OF_THE_IMAGE: Final = re.compile(
 REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
 #: Keys of a Compose service that do not change how tasks run, or whose job the cluster does by itself.
 _COVERED: Final = re.compile(
-    r"(build\.)?x-.*|depends_on|restart|init|tty|stdin_open|expose|pull_policy|build\.(cache_.*|tags|labels)"
+    r"(build\.)?x-.*|depends_on|develop|restart|init|tty|stdin_open|expose|pull_policy"
+    r"|build\.(cache_.*|tags|labels)"
 )
 
 
@@ -188,6 +189,9 @@ class Project:
                 service.image = dockerfile.read(file, service.folder, build.target, arguments)
             except OSError as error:
                 service.warnings.append(f"{service.image_place} cannot be read: {error.strerror}")
+        elif file := self._dockerfile_of(definition):
+            service.folder, service.image_place = self.root, self._name(file)
+            service.image = dockerfile.read(file, self.root, "", {})
         unread = {key for key in unread if not _COVERED.fullmatch(key)}
         service.omitted += [
             f"{places[key.partition('.')[0]]}: the Compose key `{key}`" for key in sorted(unread)
@@ -214,6 +218,20 @@ class Project:
         is_public = all(self._variable(definition, key).is_public for key in own)
         self._scan(service, f"{image.entrypoint} {command}", place, is_public=is_public)
         return service
+
+    def _dockerfile_of(self, definition: Definition) -> Path | None:
+        """Return the Dockerfile of a published image: the only one that copies the service's script there."""
+        program = (definition.entrypoint or definition.command or "").partition(" ")[0]
+        mounts = (f"{text}:".split(":")[1] for text in definition.volumes)
+        if not program.startswith("/") or any(target and program.startswith(target) for target in mounts):
+            return None
+        files = [
+            file
+            for file in (*self.root.glob("Dockerfile*"), *self.root.glob("*/Dockerfile*"))
+            if file.is_file() and os.access(file, os.R_OK)
+            if dockerfile.read(file, self.root, "", {}).source_of(program)
+        ]
+        return files[0] if len(files) == 1 else None
 
     def _variable(self, definition: Definition, key: str) -> Variable:
         place = definition.places[key]

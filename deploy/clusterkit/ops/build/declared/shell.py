@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 #: The program, or its entry point as watchfiles takes it.
 _CELERY: Final = re.compile(r"(\S*/)?celery|celery\.__main__\.main")
-_MIGRATION: Final = re.compile(r"\b(manage\.py migrate|alembic upgrade|flask db upgrade)\b")
+_MIGRATION: Final = re.compile(r"\b(manage\.py migrate|alembic upgrade(?: heads?)?|flask db upgrade)\b")
 #: A script's arguments, such as `$1` and `$@`.
 _POSITIONAL: Final = re.compile(r"\$[1-9@*]|\$\{[1-9@*][^{}]*\}")
 #: The options of a `celery` command. Elsewhere, arguments stay unknown, because they may be secret.

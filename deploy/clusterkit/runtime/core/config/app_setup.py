@@ -28,11 +28,10 @@ SETTINGS_FILE: Final = "settings.json"
 VARIABLE: Final = "CLUSTERKIT_APP_SETUP"
 #: The folder in site-packages that holds an app that is not a package.
 APP_FOLDER: Final = "app-source"
-#: The folder in site-packages with the files that the build adds to the app's wheel, such as `MANAGE`.
+#: The folder in site-packages that holds the project of an app that is a package.
 PROJECT_FOLDER: Final = "app-project"
-MANAGE: Final = "manage.py"
-#: The requirements in a `requirements.txt` that the build has not used, one per line.
-IGNORED_REQUIREMENTS: Final = "ignored-requirements"
+#: The file in site-packages with the lines of a `requirements.txt` that the build has not used.
+IGNORED_REQUIREMENTS: Final = "app-ignored-requirements"
 #: The service's own directory, which is writable and outlasts releases.
 STATE_VARIABLE: Final = "CLUSTERKIT_STATE_FOLDER"
 #: Set by `clusterkit dev`: the folder that stands in for `APP_FOLDER`.
@@ -57,17 +56,22 @@ def _recorded() -> dict[str, Any]:
         return {}
 
 
+def project_folder() -> Path | None:
+    """Return the release's copy of the app's project, or None if the app came as a wheel."""
+    return next(filter(Path.is_dir, map(installed, (APP_FOLDER, PROJECT_FOLDER))), None)
+
+
 def working_directory(*, for_hook: bool = False) -> Path | None:
     """Return the app's folder, or None if a service or hook stays in the service's own directory.
 
-    A package has no folder. site-packages is no substitute: Celery puts the working directory first on
-    `sys.path`, so any installed module would hide the standard library's.
+    A package's services stay there, because Celery puts the working directory first on `sys.path`: the
+    project's files would hide the installed package and its dependencies.
     """
     if _recorded().get("working_directory") == "state":
         return None
     if installed(APP_FOLDER).is_dir():
         return Path(os.environ.get(SOURCE_VARIABLE) or installed(APP_FOLDER))
-    return installed(PROJECT_FOLDER) if for_hook and (installed(PROJECT_FOLDER) / MANAGE).exists() else None
+    return project_folder() if for_hook else None
 
 
 def activate(variables: Mapping[str, str]) -> dict[str, str]:

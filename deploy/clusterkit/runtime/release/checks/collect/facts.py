@@ -9,6 +9,7 @@ import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
+from celery.app import trace
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -73,16 +74,24 @@ def of(app: Celery, tasks: Iterable[str]) -> Manifest:
             name for name, url in os.environ.items() if url and url == own.broker_write_url
         ),
         "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
+        "has_own_loader": _has_own_loader(app),
+        "tracer": str(getattr(trace.build_tracer, "__module__", "")),
         "migration": _migration(),
         "add_ons": [name for name in ADD_ONS if name in sys.modules],
     }
+
+
+def _has_own_loader(app: Any) -> bool:
+    """Return whether the app's loader takes precedence over the variable CELERY_LOADER."""
+    default = os.environ.get("CELERY_LOADER") or type(app).loader_cls or "celery.loaders.app:AppLoader"
+    return bool(app.loader_cls != default)
 
 
 def _migration() -> str:
     if not (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
         return ""
     folder = app_setup.working_directory(for_hook=True)
-    if folder and (folder / app_setup.MANAGE).exists():
+    if folder and (folder / "manage.py").exists():
         return "python manage.py migrate --noinput"
     # The app may set the variable itself, but a hook does not import the app.
     return f"python -m django migrate --noinput --settings {settings}"
@@ -102,7 +111,7 @@ def _redis_order(options: Any) -> RedisOrder:
 
 
 def _unmet_requirements() -> Iterator[tuple[str, str]]:
-    file = app_setup.installed(app_setup.PROJECT_FOLDER) / app_setup.IGNORED_REQUIREMENTS
+    file = app_setup.installed(app_setup.IGNORED_REQUIREMENTS)
     for requirement in map(
         Requirement, file.read_text(encoding="utf-8").splitlines() if file.exists() else ()
     ):
