@@ -61,13 +61,24 @@ def length():
         return 0
     return client.llen("celery")
 """
+BASE_CLASS = """\
+class Revocable(celery.Task):
+    def __call__(self):
+        self.stop_if_revoked(), self.app.control.ping()
+    def stop_if_revoked(self):
+        is_revoked(self.request.id)
+    def apply_async(self):
+        self.app.control.inspect()
+def is_revoked(task_id):
+    return task_id in app.control.inspect().revoked()
+"""
 
 
 @pytest.fixture(scope="module")
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Any:
     folder = tmp_path_factory.mktemp("site") / "app-source"
     files = {"shop.py": TASKS, "web/views.py": VIEWS, "web/tests/views.py": VIEWS, "web/old.py": "r.llen( ="}
-    for name, text in files.items():
+    for name, text in (files | {"web/base.py": BASE_CLASS}).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
     command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "shop:app"]
@@ -79,7 +90,11 @@ def manifest(tmp_path_factory: pytest.TempPathFactory) -> Any:
 def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any) -> None:
     assert manifest["broker"] == "redis"
     assert manifest["source"]["calls"] == {
-        "inspect_in_task": ["shop.py:10: control.inspect()"],
+        "inspect_in_task": [
+            "shop.py:10: control.inspect()",
+            "web/base.py:3: control.ping()",
+            "web/base.py:9: control.inspect()",
+        ],
         "redis": [
             "web/views.py:1: from_url.llen()",
             "web/views.py:2: redis.from_url()",
@@ -88,7 +103,11 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
         ],
         "redis_branch": ["web/views.py:21: client.llen()"],
         "priority": ["web/views.py:17"],
-        "inspect": ["web/views.py:5: control.ping()"],
+        "inspect": [
+            "web/base.py:7: control.inspect()",
+            "web/base.py:9: control.inspect()",
+            "web/views.py:5: control.ping()",
+        ],
         "revoke": ["web/views.py:6: AsyncResult.revoke()"],
         "forget": ["web/views.py:7: task.forget()"],
         "control": ["web/views.py:8: control.purge()"],

@@ -49,6 +49,7 @@ _REDIS_CLIENT: Final = re.compile(r"(?i)redis\w*$|\bfrom_url$")
 _BROKER_URL: Final = re.compile(r"(?i)broker\w*url")
 #: A condition that may tell Redis from another broker.
 _BROKER_TEST: Final = re.compile(r"'(redis|amqp)s?[:/]*'|hasattr\(.*, 'client'\)")
+_TASK_METHODS: Final = re.compile(r"run|__call__|before_start|on_(success|retry|failure)|after_return")
 #: The methods of tasks, signatures and apps that take a queue.
 _SENDS: Final = re.compile(r"\.(apply_async\w*|send_task|signature|subtask|retry|set)$")
 
@@ -69,8 +70,8 @@ def of(modules: Iterable[str]) -> Source:
             called = _dotted(node)
             shown = ".".join(called.split(".")[-2:]) + ("()" if isinstance(node, ast.Call) else "")
             for kind in _kinds(node, called, in_task=in_task):
-                key = _in_context(kind, node.lineno, nodes, in_task=in_task)
-                calls.setdefault(key, []).append(f"{place}: {shown}")
+                for key in _in_context(kind, node, nodes, in_task=in_task):
+                    calls.setdefault(key, []).append(f"{place}: {shown}")
             for keyword in node.keywords if isinstance(node, ast.Call) and _SENDS.search(called) else ():
                 if keyword.arg == "queue" and (queue := _constant(keyword.value, path)):
                     queues.setdefault(queue, place)
@@ -118,15 +119,29 @@ def _priority_lines(nodes: list[ast.AST]) -> list[int]:
     return sorted(send.lineno for send in sends if any(option.arg == "priority" for option in send.keywords))
 
 
-def _in_context(kind: str, line: int, nodes: list[ast.AST], *, in_task: bool) -> str:
-    """Return the ``kind`` of the call in ``line``, or a narrower kind if the code around it matters."""
+def _in_context(kind: str, use: ast.expr, nodes: list[ast.AST], *, in_task: bool) -> list[str]:
+    """Return the ``kind`` of the call ``use``, or narrower kinds if the code around it matters."""
     if kind == "inspect" and in_task:
-        return "inspect_in_task"
-    if kind == "redis" and _follows_broker_test(line, nodes):
-        return "redis_branch"
-    if kind == "entry" and _receives_beat_init(line, nodes):
-        return "entry_at_beat_init"
-    return kind
+        return ["inspect_in_task"]
+    if kind == "inspect" and use in _reached_by_tasks(nodes):
+        return [kind, "inspect_in_task"]  # a producer may call the same function
+    if kind == "redis" and _follows_broker_test(use.lineno, nodes):
+        return ["redis_branch"]
+    if kind == "entry" and _receives_beat_init(use.lineno, nodes):
+        return ["entry_at_beat_init"]
+    return [kind]
+
+
+def _reached_by_tasks(nodes: list[ast.AST]) -> set[ast.AST]:
+    """Return the code of a file's tasks, and of the functions and methods there whose names they call."""
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    reached: set[ast.AST] = set()
+    added = _tasks(nodes)
+    while added:
+        reached.update(*map(ast.walk, added))
+        called = {_dotted(node).rpartition(".")[2] for node in reached if isinstance(node, ast.Call)}
+        added = [function for function in functions if function.name in called and function not in reached]
+    return reached
 
 
 def _follows_broker_test(line: int, nodes: list[ast.AST]) -> bool:
@@ -157,7 +172,7 @@ def _receives_beat_init(line: int, nodes: list[ast.AST]) -> bool:
 
 def _uses_in(nodes: list[ast.AST]) -> list[tuple[ast.expr | ast.stmt, bool]]:
     """Return each call, attribute `client` and import of RedBeat in a file, and whether it is in a task."""
-    in_tasks = {inner for node in nodes if _is_task(node) for inner in ast.walk(node)}
+    in_tasks = {inner for task in _tasks(nodes) for inner in ast.walk(task)}
     uses = (node for node in nodes if isinstance(node, ast.expr | ast.stmt) and _is_use(node))
     return [(node, node in in_tasks) for node in sorted(uses, key=lambda use: use.lineno)]
 
@@ -169,6 +184,18 @@ def _is_use(node: ast.AST) -> bool:
         )
         return any(name.partition(".")[0] == "redbeat" for name in modules)
     return isinstance(node, ast.Call) or (isinstance(node, ast.Attribute) and node.attr == "client")
+
+
+def _tasks(nodes: list[ast.AST]) -> list[ast.AST]:
+    """Return a file's tasks, and the methods of its task classes that a worker calls."""
+    methods = (
+        method
+        for node in nodes
+        if isinstance(node, ast.ClassDef) and any(_dotted(base).endswith("Task") for base in node.bases)
+        for method in node.body
+        if _TASK_METHODS.fullmatch(getattr(method, "name", ""))
+    )
+    return [*filter(_is_task, nodes), *methods]
 
 
 def _is_task(node: ast.AST) -> bool:

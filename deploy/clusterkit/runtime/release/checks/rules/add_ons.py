@@ -14,6 +14,20 @@ if TYPE_CHECKING:
 
 
 @rule(
+    "error",
+    "celery-aio-pool replaces the code that runs tasks, so the workers would exit",
+    fix="remove celery-aio-pool and the lines that use it: workers run `async def` tasks without it"
+    " (docs/howto/pools.md#write-async-tasks)",
+    acceptable=True,
+)
+def aio_pool(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Clusterkit adds its error handling to Celery's own tracer, and cannot add it to that of the add-on."""
+    is_stock = manifest.get("degraded") or cluster.stock
+    if manifest.get("tracer", "").startswith("celery_aio_pool") and not is_stock:
+        yield "celery.app.trace.build_tracer"
+
+
+@rule(
     "warning",
     "celery-heimdall finds no Redis server, so these tasks raise NotImplementedError",
     fix="return a client of your own Redis server from `setup_redis` in their base class",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 @rule(
     "warning",
     "the app's requirements.txt is ignored, and the release differs from it",
-    fix="list these packages in the dependencies of pyproject.toml, or in `app_source` in the inventory",
+    fix="list these packages in the dependencies of pyproject.toml, or with their versions in `app_source`",
 )
 def ignored_requirements(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """A package, or a folder with a lock file or dependencies in `pyproject.toml`, does not use that file.

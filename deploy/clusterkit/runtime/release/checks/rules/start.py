@@ -15,6 +15,12 @@ if TYPE_CHECKING:
     from clusterkit.runtime.release.checks.findings import Cluster
 
 _OTHERWISE: Final = "correct the app, or give it what it lacks in `environment`, `secrets` or `app_setup`"
+_OWN_LOADER: Final = (
+    "celery.env cannot connect an app with its own loader. If producers can do without that loader, write"
+    ' `Celery(loader=os.environ.get("CELERY_LOADER") or YourLoader)`. Otherwise, add'
+    ' `if os.environ.get("CELERY_LOADER"): app.config_from_object("cluster_celery.settings")`,'
+    " which has limits (docs/howto/producers.md)"
+)
 _NO_TABLE: Final = r"no such (table|column)|(relation|column) \S+ does not exist|Table \S+ doesn't exist"
 #: A library's error message -> its fix. The first match applies.
 _FIXES: Final = {
@@ -25,7 +31,8 @@ _FIXES: Final = {
     r"'Channel' object has no attribute": "see `redis-broker-access`: the app takes its broker for Redis",
     r"C_FORCE_ROOT": 'run as another user than root, or set `C_FORCE_ROOT: "1"` in `environment`'
     " in this cluster's group_vars/all.yml",
-    r"ModuleNotFoundError|SerializerNotInstalled": "add the package to `app_source`",
+    r"ModuleNotFoundError|SerializerNotInstalled": "add the package to the app's dependencies, or to"
+    " `app_source` with a version, as in NAME>=1",
     _NO_TABLE: "",  # depends on the app
 }
 
@@ -45,7 +52,10 @@ def start_failure(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
         output = failures[names[0]]
         yield f"{', '.join(names)}: {output}".replace("\n", "\n    ")
         pattern = next((pattern for pattern in _FIXES if re.search(pattern, output)), "")
-        if pattern == _NO_TABLE and cluster.hooks.before_release:
+        only_producers = all(name.startswith("producer-") for name in names)
+        if pattern == "ACCESS_REFUSED" and only_producers and manifest.get("has_own_loader"):
+            fixes.append(_OWN_LOADER)
+        elif pattern == _NO_TABLE and cluster.hooks.before_release:
             fixes.append("migrate the database first: only a deployment runs `hooks`")
         elif pattern == _NO_TABLE:
             fixes.append(review.migration_advice(manifest))

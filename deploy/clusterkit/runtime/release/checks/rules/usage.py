@@ -87,7 +87,8 @@ def producer_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str | 
         yield from (f"{call} needs `{name}`" for name in needed for call in _calls(manifest, name))
         producer = cluster.producers[0].name if cluster.producers else "web"
         keys = ", ".join(f"{name}: true" for name in needed)
-        yield Fix(f"in `producers`, set `{{name: {producer}, {keys}}}` (docs/howto/producers.md)")
+        limit = "; a task that reaches an `inspect` call still fails" if "inspect" in needed else ""
+        yield Fix(f"in `producers`, set `{{name: {producer}, {keys}}}` (docs/howto/producers.md){limit}")
 
 
 @rule(
@@ -107,7 +108,11 @@ def replaced_loader(cluster: Cluster, _: Manifest) -> Iterator[str]:
     fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/tasks.md",
 )
 def inspect_in_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """Workers answer control commands, but cannot send them. Only calls in a task's own body are found."""
+    """Workers answer control commands, but cannot send them. No setting changes that.
+
+    The check finds calls in a task, in the methods that a worker calls on a task class, and in the functions
+    of the same file that these use.
+    """
     yield from _calls(manifest, "inspect_in_task")
 
 
