@@ -15,7 +15,7 @@ from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.model.app import app_source, joined, locations, version_hint
 from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import overlap
-from clusterkit.ops.inventory.model.ports import default_ports
+from clusterkit.ops.inventory.model.ports import ONLY_ON_HOSTS, default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
 from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
 from clusterkit.ops.inventory.yaml_source import format_path
@@ -283,10 +283,11 @@ def _ports_differ(written: RawSettings) -> Iterator[Finding]:
     own = written.raw.get("ports")
     if not isinstance(own, dict):
         return
-    ports = default_ports(written.raw) | own
+    unused = ONLY_ON_HOSTS if written.get("service_backend", str) == "supervisor" else ()
+    ports = {name: port for name, port in (default_ports(written.raw) | own).items() if name not in unused}
     for name, port in own.items():
         others = [other for other, number in ports.items() if number == port and other != name]
-        if others:
+        if others and name in ports:
             yield ("ports", name), f"port {port} is also used by {' and '.join(others)}"
 
 

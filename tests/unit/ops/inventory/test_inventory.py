@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from datetime import date
@@ -1400,3 +1401,10 @@ def test_accepts_only_supported_python_versions(inventory: Inventory) -> None:
     inventory.settings(python="python: '3.10'")
     with pytest.raises(InventoryError, match=r"unsupported Python version '3\.10'"):
         inventory.load()
+
+
+def test_a_local_cluster_may_take_the_number_of_a_port_that_it_does_not_use(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "deploy/clusters/local", folder := tmp_path / "deploy/clusters/local")
+    settings = "celery_app: shop\nservice_backend: supervisor\nports: {flower: 24556, results: 24380}"
+    (folder / "group_vars/all.yml").write_text(settings)
+    assert load("local", tmp_path).ports.flower == 24556

@@ -38,6 +38,8 @@ STANDARD_PORTS: Final[dict[str, int]] = {
     "alertmanager": 9_093,
     "alertmanager_peers": 9_094,
 }
+#: The ports that a single-machine cluster does not use.
+ONLY_ON_HOSTS: Final = ("sentinel", "flower_backend", "prometheus", "alertmanager", "alertmanager_peers")
 DEFAULT_PORT_BASE: Final = 24_000
 HIGHEST_PORT: Final = 65_535
 LOWEST_PORT_BASE: Final = 1_024
