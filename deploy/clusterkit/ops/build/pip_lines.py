@@ -6,15 +6,26 @@ class, and breaks a later import of setuptools. pip has no public parser, so pyp
 
 import json
 import sys
+from typing import Any
 
 from pip._internal.exceptions import PipError
 from pip._internal.network.session import PipSession
 from pip._internal.req.req_file import RequirementsFileParser, get_line_parser
 
 
+class _Parser(RequirementsFileParser):
+    """Also records the files that it reads, since those that only include others yield no line."""
+
+    files: tuple[str, ...] = ()
+
+    def _parse_file(self, filename: str, constraint: bool) -> Any:  # noqa: FBT001 - pip's signature
+        self.files += (filename,)
+        return super()._parse_file(filename, constraint)
+
+
 def main(file: str) -> None:
-    """Print the fields of a `requirements.Line` for each line of ``file``, or exit with pip's error."""
-    parser = RequirementsFileParser(PipSession(), get_line_parser(None))
+    """Print a `requirements.Line` for each line of ``file``, and the files read; or exit with pip's error."""
+    parser = _Parser(PipSession(), get_line_parser(None))
     try:
         lines = [
             {
@@ -32,7 +43,7 @@ def main(file: str) -> None:
         ]
     except (PipError, OSError, UnicodeError) as error:
         sys.exit(str(error))
-    json.dump(lines, sys.stdout)
+    json.dump([lines, parser.files], sys.stdout)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import sys
 from dataclasses import dataclass
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
 
 #: A path or URL with its optional parts: ``shop[art] @ file:///src/shop[art]#egg=shop ; os_name == "posix"``.
 _LOCATION: Final = re.compile(r"(?:[\w.-]+\s*(?:\[.*?\])?\s*@\s*)?(?:file:(?://)?)?([^\[#?;]*)")
+#: Outside comments, a file needs one of these to include another file.
+_INCLUDE: Final = re.compile(rb"(?<![\w-])(-[rc]|--req|--cons)|\$\{")
+#: pip takes a second to start. A file -> its lines, the files that pip has read, and their `_state` then.
+_parsed: Final[dict[Path, tuple[list[Line], list[str], object]]] = {}
 
 
 @dataclass(frozen=True)
@@ -65,18 +70,46 @@ def read(*files: Path) -> list[Line]:
     Raises:
         ReleaseError: a file is missing or invalid.
     """
-    lines = []
-    for file in files:
-        if file.suffix in {".toml", ".py", ".cfg"} or file.name in {"Pipfile", *LOCKS}:
-            continue
-        command = [sys.executable, "-P", str(Path(__file__).with_name("pip_lines.py")), str(file)]
-        try:
-            lines += [Line(**fields) for fields in json.loads(run(command, f"reading {file}"))]
-        except ToolError as error:
-            # pip quotes the line after it has expanded the variables.
-            message = re.sub(r"//[^/\s]*@", "//***@", str(error))
-            raise ReleaseError(message, next_step="fix the file") from None
+    return [line for file in filter(_is_for_pip, files) for line in _read(file)]
+
+
+def included(*files: Path) -> list[Line]:
+    """Like `read`, but skip the files that include no other file. That saves starting pip."""
+
+    def may_include(file: Path) -> bool:
+        text = file.read_bytes().replace(b"\0", b"")  # for UTF-16
+        return bool(_INCLUDE.search(re.sub(rb"(?m)(^|\s)#[^\r\n]*", b"", text)))
+
+    return read(*filter(may_include, filter(_is_for_pip, files)))
+
+
+def _is_for_pip(file: Path) -> bool:
+    return file.suffix not in {".toml", ".py", ".cfg"} and file.name not in {"Pipfile", *LOCKS}
+
+
+def _read(file: Path) -> list[Line]:
+    if known := _parsed.get(file):
+        lines, names, state = known
+        if state == _state(names):
+            return lines
+    command = [sys.executable, "-P", str(Path(__file__).with_name("pip_lines.py")), str(file)]
+    try:
+        parsed, names = json.loads(run(command, f"reading {file}"))
+    except ToolError as error:
+        # pip quotes the line after it has expanded the variables.
+        message = re.sub(r"//[^/\s]*@", "//***@", str(error))
+        raise ReleaseError(message, next_step="fix the file") from None
+    lines = [Line(**fields) for fields in parsed]
+    _parsed[file] = (lines, names, _state(names))
     return lines
+
+
+def _state(names: list[str]) -> object:
+    """Return what pip's result for the files ``names`` depends on. For a URL, no two states are equal."""
+    try:
+        return dict(os.environ), [Path(name).read_bytes() for name in names]
+    except OSError:
+        return object()
 
 
 def digest(lines: Iterable[Line]) -> str:

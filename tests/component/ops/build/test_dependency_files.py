@@ -43,6 +43,19 @@ def test_reads_every_line_of_an_ignored_requirements_file(tmp_path, encoding):
     assert app_wheel._lines(tmp_path / "requirements.txt") == expected
 
 
+def test_starts_pip_again_only_after_a_change(tmp_path, monkeypatch):
+    write(
+        tmp_path, **{"a.txt": "-r b.txt", "b.txt": "-r c.txt", "c.txt": "one  # via -r c.in", "d.txt": "two"}
+    )
+    starts, run = [], requirements.run
+    monkeypatch.setattr(requirements, "run", lambda *arguments: starts.append(1) or run(*arguments))
+    assert (requirements.included(tmp_path / "c.txt"), starts) == ([], [])
+    for read in (requirements.included, requirements.read):
+        assert ([line.text for line in read(tmp_path / "a.txt")], len(starts)) == (["one"], 1)
+    write(tmp_path, **{"b.txt": "-r d.txt"})
+    assert [line.text for line in requirements.read(tmp_path / "a.txt")] == ["two"]
+
+
 def test_finds_a_password_in_a_utf_16_file(tmp_path):
     write(tmp_path / "shop", **{"worker.py": ""})
     (tmp_path / "shop/requirements.txt").write_text("-i https://me:secret@pypi.example/simple", "utf-16")
