@@ -382,7 +382,7 @@ def _fingerprint(source: AppSource, named: tuple[str, ...], selection: Selection
     # These files, and those that they include, may be outside the folder, as in a monorepo.
     lists = [file for file in dependencies.files(path, named, optional=True) if file.exists()]
     outside = filter(None, [*lists, python_version.version_file(path)])
-    return _digest([*trees, *map(_file_digest, outside), requirements.digest(requirements.read(*lists))])
+    return _digest([*trees, *map(_file_digest, outside), requirements.digest(requirements.included(*lists))])
 
 
 def _digest(parts: Iterable[str]) -> str:
