@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import celery.app.control
 import kombu.pidbox
 from amqp.exceptions import AccessRefused
+from celery import current_task
 from celery.utils.functional import maybe_list
 from kombu import Exchange, binding
 from kombu.utils.imports import symbol_by_name
@@ -139,10 +140,15 @@ class Control(celery.app.control.Control):
                         f"{cluster.user_label} may not ask about workers ({command})",
                         next_step=f"{inspection.ADVICE}, or connect with the credentials file operator.json",
                     ) from error
+                next_step = (
+                    "connect with the credentials file operator.json, which is next to client.json;"
+                    " to revoke tasks, revoker.json is enough (docs/howto/producers.md)"
+                )
+                if current_task:
+                    next_step = "no setting allows that in a task: move the call to a producer or a script"
                 raise NotAllowedError(
                     f"broker user {live.userid!r} may not send control commands ({command})",
-                    next_step="connect with the credentials file operator.json, which is next to client.json;"
-                    " to revoke tasks, revoker.json is enough (docs/howto/producers.md)",
+                    next_step=next_step,
                 ) from error
 
     @contextlib.contextmanager
