@@ -72,7 +72,7 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
     missing = ["worker node web@*: has no replica", "queue default has no consumer", "no scheduler is active"]
 
     def reports_the_missing() -> bool:
-        found = cluster.status()["problems"]
+        found = [line.removeprefix("  - ") for line in "\n".join(cluster.status()["problems"]).splitlines()]
         return len(found) == len(missing) and all(map(str.startswith, found, missing))
 
     eventually(reports_the_missing, what="the status misses the nodes, and nothing else", cluster=cluster)

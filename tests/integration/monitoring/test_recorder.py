@@ -18,8 +18,8 @@ import psutil
 import pytest
 
 from clusterkit.ops.health import jobs
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, Severity, diagnose
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.writer import Writer
@@ -136,8 +136,8 @@ def test_the_status_the_doctor_and_the_overview_give_a_shortened_period(cluster:
     flower: Any = SimpleNamespace(host="localhost", name="flower", state="running")
     path = cluster.home / "flower" / "state" / schema.FILE
 
-    def findings() -> tuple[Finding, ...]:
-        return jobs.check(cluster.model, [flower], 0, print)
+    def findings() -> list[Finding]:
+        return diagnose(Facts(*jobs.check(cluster.model, [flower], 0, print)))
 
     def set_progress(since: float, pruned: float) -> None:
         with contextlib.closing(Writer(path).database) as database, database:
@@ -148,7 +148,7 @@ def test_the_status_the_doctor_and_the_overview_give_a_shortened_period(cluster:
     since = History(path).coverage().since
     set_progress(time.time() - 86_400, time.time() - 9 * 3_600)
     try:
-        eventually(lambda: "history to 9h" in str(findings()), what="a remark", every=1)
+        eventually(lambda: "history to 9h" in "".join(map(str, findings())), what="a remark", every=1)
         assert [finding.severity for finding in findings()] == [Severity.REMARK]
         assert "history to 9h" in str(jobs.short_histories(cluster.model))
         overview = httpx.get(
@@ -198,7 +198,9 @@ def test_tasks_run_while_the_recorders_disk_is_full(
     flower: Any = SimpleNamespace(host="localhost", name="flower", state="running")
 
     def problems() -> str:
-        return "".join(finding.what for finding in jobs.check(cluster.model, [flower], 0, print))
+        return "".join(
+            finding.what for finding in diagnose(Facts(*jobs.check(cluster.model, [flower], 0, print)))
+        )
 
     with disk(cluster) as set_full:
         ledger = Ledger(workers)

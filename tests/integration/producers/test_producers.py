@@ -17,6 +17,7 @@ from celery import Celery
 from clusterkit.ops.health import rotation
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from tests.support.clients import nodeclient
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.stock import stockcelery
@@ -112,9 +113,9 @@ def test_exported_producer_works_until_its_passwords_are_rotated(
         store.ping()
     model = cluster.model
     eventually(lambda: not rotation.outdated(model, cluster.broker(), ["producer-web"]), what="it has left")
-    assert "rotation of producer web is unfinished" in str(*rotation.remarks(model, None))
+    assert "rotation of producer web is unfinished" in str(*diagnose(Facts(rotation.observe(model, None))))
     cluster.make("producer-rotate", "NAME=web", "FINISH=yes")
-    assert not rotation.remarks(model, None)
+    assert not rotation.observe(model, None).unfinished
     with pytest.raises(redis.ConnectionError):
         store.ping()
     with pytest.raises(amqp.AccessRefused):

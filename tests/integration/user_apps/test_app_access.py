@@ -22,6 +22,7 @@ from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError, NotAllowedError
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
@@ -157,7 +158,7 @@ def test_the_status_reports_a_crashed_scheduler_until_one_works(live: LiveCluste
     def crashes() -> list[str]:
         return [
             problem.what
-            for problem in schedule_problems.check(live.model, store)
+            for problem in diagnose(Facts(schedule_problems.observe(store)))
             if "crashed" in problem.what
         ]
 

@@ -19,9 +19,9 @@ from cryptography.exceptions import InvalidSignature
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.servers import CA_FILE
-from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.state.credentials import pki
 from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE
+from clusterkit.runtime.monitor.catalogue.credentials import Expiries, date, relative
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -61,8 +61,6 @@ class Certificates:
     """Expiry of the issuing CA; None if the control machine has no copy of it."""
     served: tuple[ServedCertificate, ...]
     now: datetime
-    command: str
-    """The command that renews certificates, such as `clusterkit tls renew --cluster lab`."""
 
     def expiries(self) -> dict[str, datetime]:
         """Map each host that replied to the earliest expiry time of the host's certificates."""
@@ -78,27 +76,13 @@ class Certificates:
         """Return the certificates not signed by a CA that the cluster currently trusts."""
         return [certificate for certificate in self.served if not certificate.trusted]
 
-    def problems(self) -> list[Finding]:
-        """Return a problem for each certificate that is untrusted or expires within 60 days."""
-        found, command = [], self.command
-        if self.ca_expiry and self.ca_expiry - self.now < RENEW_BEFORE:
-            command += " --new-ca"  # no certificate outlives its CA, so renewing only those would not help
-            found.append(
-                Finding(f"the certificate authority {_describe_expiry(self.ca_expiry, self.now)}", command)
-            )
-        for expiry in sorted({certificate.expiry for certificate in self.served if certificate.expiry}):
-            if expiry - self.now < RENEW_BEFORE:
-                names = self._names(
-                    [certificate for certificate in self.served if certificate.expiry == expiry]
-                )
-                found.append(
-                    Finding(f"the certificate of {names} {_describe_expiry(expiry, self.now)}", command)
-                )
-        if untrusted := self.untrusted():
-            found.append(
-                Finding(f"{self._names(untrusted)} presents a certificate from an untrusted CA", command)
-            )
-        return found
+    def observed(self) -> Expiries:
+        """Return these certificates for the catalogue of problems."""
+        served = {
+            self._names(certificate for certificate in self.served if certificate.expiry == expiry): expiry
+            for expiry in sorted({certificate.expiry for certificate in self.served if certificate.expiry})
+        }
+        return Expiries(self.now, RENEW_BEFORE, self.ca_expiry, served, self._names(self.untrusted()))
 
     def _names(self, certificates: Iterable[ServedCertificate]) -> str:
         servers = defaultdict(list)
@@ -122,9 +106,9 @@ class Certificates:
             first = min(expiries.values())
             hosts = [host for host, expiry in expiries.items() if expiry == first]
             subject = "all hosts" if len(hosts) == len(expiries) else f"first to expire: {', '.join(hosts)}"
-            parts.append(f"valid until {_date(first)} ({subject})")
+            parts.append(f"valid until {date(first)} ({subject})")
         if self.ca_expiry:
-            parts.append(f"CA valid until {_date(self.ca_expiry)}")
+            parts.append(f"CA valid until {date(self.ca_expiry)}")
         unreachable = [
             f"{certificate.host} {certificate.server}"
             for certificate in self.served
@@ -171,7 +155,7 @@ class Due:
             return "due: the certificate authority and every certificate"
         if self.hosts:
             return f"due: the certificate of {', '.join(self.hosts)}"
-        when = f"{_date(self.expiry)}, {_relative(self.expiry, self.now)}"
+        when = f"{date(self.expiry)}, {relative(self.expiry, self.now)}"
         return f"nothing is due; first to expire: {self.subject}, on {when}"
 
 
@@ -224,7 +208,7 @@ def _query_all(cluster: Cluster, timeout: float) -> Certificates:
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         served = tuple(pool.map(lambda server: _query(cluster, server, cas, timeout), servers(cluster)))
     expiry = cas[0].not_valid_after_utc if cas else None
-    return Certificates(expiry, served, datetime.now(UTC), cluster.command("tls renew"))
+    return Certificates(expiry, served, datetime.now(UTC))
 
 
 def servers(cluster: Cluster) -> list[Server]:
@@ -280,21 +264,6 @@ def trusted_cas(cluster: Cluster) -> list[x509.Certificate]:
     """Return the trusted CA certificates, the issuing CA first. There are two during a CA rotation."""
     path = cluster.state_dir / CA_FILE
     return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
-
-
-def _date(expiry: datetime) -> str:
-    return f"{expiry.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
-
-
-def _relative(expiry: datetime, now: datetime) -> str:
-    between = abs(expiry - now)
-    days, hours = between // _DAY, between // timedelta(hours=1)
-    amount = f"{days} days" if days > 1 else f"{hours} hours"
-    return f"in {amount}" if expiry > now else f"{amount} ago"
-
-
-def _describe_expiry(expiry: datetime, now: datetime) -> str:
-    return f"{'expires' if expiry > now else 'expired'} on {_date(expiry)}, {_relative(expiry, now)}"
 
 
 def _expiry_json(expiry: datetime | None, now: datetime) -> dict[str, Any]:

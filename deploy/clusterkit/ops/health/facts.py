@@ -24,18 +24,18 @@ from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
 from clusterkit.runtime.configuration import configure, join, set_publish_deadline
-from clusterkit.runtime.contract import counters, hangs, pauses
+from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
-from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
+from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, observe, timetable
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -44,11 +44,11 @@ if TYPE_CHECKING:
     from redis import Redis
 
     from clusterkit.ops.health.certificates import Certificates
-    from clusterkit.ops.health.findings import Finding
     from clusterkit.ops.health.models import Hosts
-    from clusterkit.ops.health.preflight.report import Check, Verdict
+    from clusterkit.ops.health.preflight.report import Check
     from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
     from clusterkit.ops.remote.management import Broker, Node, Queue
+    from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck
 
 Response = dict[str, Any]
 
@@ -121,29 +121,23 @@ class Facts:
     """The result store's reply to a test write that it rejected."""
     store: Response = field(default_factory=dict)
     """The `INFO` of the result store's master."""
-    store_forecast: forecast.Forecast = field(default_factory=forecast.Forecast)
+    store_forecast: Forecast = field(default_factory=Forecast)
     store_master: str = ""
     store_damage: dict[str, str] = field(default_factory=dict)
     """Store host -> the log line with which its server last refused its files. Only for the status."""
-    schedule_problems: tuple[Finding, ...] = ()
     scheduler_export: str = ""
     """The `NodeFile.digest` of the external scheduler that was last active."""
-    missed_runs: tuple[health.Problem, ...] = ()
     paused: dict[str, pauses.Pause] = field(default_factory=dict)
     reports: dict[str, counters.Report] = field(default_factory=dict)
     """Worker node -> its latest report, unless it has stopped."""
     clocks: dict[str, int] = field(default_factory=dict)
     """Worker node -> the seconds by which its clock is ahead of this machine's, if it reports that."""
-    recent_hangs: tuple[hangs.Hang, ...] = ()
-    stuck_chords: tuple[health.Problem, ...] = ()
-    failed_jobs: tuple[Finding, ...] = ()
-    """The services that run, but do not do their job, and remarks on the task history."""
-    rotations: tuple[Finding, ...] = ()
+    failed_jobs: tuple[FailedCheck, ...] = ()
+    """The checks that running services have failed."""
     observed: tuple[object, ...] = ()
     """Further facts for the catalogue."""
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
-    short_histories: tuple[Finding, ...] = ()
     access: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's definitions, which include its users and permissions."""
     expected_access: dict[str, list[Response]] = field(default_factory=dict)
@@ -174,12 +168,6 @@ class Facts:
             for name, stats in self.workers.get("stats", {}).items()
             if self.workers["active_queues"].get(name)
         )
-
-    def findings(self, *verdicts: Verdict) -> list[Finding]:
-        """Return a finding for each check of the servers that has one of the ``verdicts``."""
-        return [
-            check.finding for check in (*self.broker_checks, *self.store_checks) if check.verdict in verdicts
-        ]
 
     def queue_of(self, task: str) -> str:
         """Return the queue to which the deployed app routes the task named ``task``."""
@@ -218,7 +206,8 @@ def query(
         # whether alerts arrive. The latter query goes through the monitor's other services.
         checked = {"valkey"} if stopped & {"proxy", "flower", "prometheus"} else {"valkey", "alertmanager"}
         ends, services = 0, tuple(service for service in services if service.name in checked)
-    return replace(facts, failed_jobs=jobs.check(cluster, services, ends - time.monotonic(), report))
+    failed, *others = jobs.check(cluster, services, ends - time.monotonic(), report)
+    return replace(facts, failed_jobs=failed.all, observed=(*facts.observed, *others))
 
 
 def _has_silent_node(found: Facts) -> bool:
@@ -245,8 +234,8 @@ def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float,
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT * seconds / _FIRST_ATTEMPT)
     with contextlib.closing(store):
         facts = collect(cluster, app, broker, store, query_hosts, doctor=doctor, seconds=seconds)
-    rotations = () if doctor else rotation.remarks(cluster, None if "brokers" in facts.unknown else broker)
-    return replace(facts, tasks=file.tasks, rotations=tuple(rotations))
+    rotations = None if doctor else rotation.observe(cluster, None if "brokers" in facts.unknown else broker)
+    return replace(facts, tasks=file.tasks, observed=(*facts.observed, rotations))
 
 
 def collect(  # noqa: PLR0913 - one client for each component
@@ -407,15 +396,11 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
     try:
         store.ping()
         found: Response = {
-            "observed": tuple(observe.of_store(store, cluster.queues)),
+            "observed": (*observe.of_store(store), schedule_problems.observe(store)),
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
-            "schedule_problems": tuple(schedule_problems.check(cluster, store)),
             "store_checks": store_checks.check(
                 cluster, store, existing.recorded(cluster).store_replicas, doctor=doctor
             ).checks,
-            "recent_hangs": hangs.read(store),
-            "stuck_chords": tuple(health.of_chords(store)),
-            "missed_runs": tuple(health.of_schedule(store)),
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: report for node, report in counters.read(store).items() if not report.final},
         }
@@ -437,11 +422,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             return found | {"schedule": entries}
     except RedisError as error:
         raise ClusterUnreachableError(f"the result store did not answer: {error}") from error
-    try:  # a store that is out of memory still answers reads, but tasks cannot save their results
-        store.set(WRITE_TEST, "", px=1)
-    except RedisError as error:
-        found["write_error"] = str(error)
-    return found
+    return found | {"write_error": observe.write_test(store).error}
 
 
 def _query_all_workers(app: Celery, expected: int, brokers: Future[Any], queues: Future[Any]) -> Replies:

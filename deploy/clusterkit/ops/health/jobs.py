@@ -10,7 +10,7 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import httpx
 from redis.exceptions import RedisError
@@ -18,14 +18,18 @@ from redis.exceptions import RedisError
 from clusterkit.ops.config import monitoring, urls
 from clusterkit.ops.config.host_requirements import MIXED_STORES_GUIDE
 from clusterkit.ops.config.servers import CA_FILE, Servers
-from clusterkit.ops.health import problems
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import receivers
+from clusterkit.runtime.monitor.catalogue.service_checks import (
+    FailedCheck,
+    FailedChecks,
+    Receivers,
+    ShortHistories,
+)
 from clusterkit.runtime.monitor.queues.health import replicas_in_sync
 
 if TYPE_CHECKING:
@@ -33,18 +37,16 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.health.models import ServiceStatus
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.monitor.queues.health import Problem
+    from clusterkit.runtime.monitor.catalogue.service_checks import Check
 
 #: Seconds for each request, and between attempts.
 _TIMEOUT, _INTERVAL = 10.0, 1.0
-#: A fault of any other service does not make it unsafe to take a host out of service.
-_ESSENTIAL: Final = ("valkey", "valkey-sentinel", "scheduler")
 
 
 def check(
     cluster: Cluster, services: Iterable[ServiceStatus], seconds: float, report: Callable[[str], None]
-) -> tuple[Finding, ...]:
-    """Return a problem for each of the running ``services`` that does not do its job, and remarks.
+) -> tuple[FailedChecks, Receivers, ShortHistories]:
+    """Return the checks that the running ``services`` fail, and what the monitors say about themselves.
 
     A service may be starting or busy, so a failed check is repeated for ``seconds``. ``report`` gets a line
     about that.
@@ -55,58 +57,32 @@ def check(
         running += [(host, "metrics") for host, name in running if name == "flower"]
     faults = jobs.faults(running)
     if faults and time.monotonic() < ends:
-        report(f"{next(iter(faults.values()))}; checking again for up to {seconds:.0f} s")
+        report(f"{faults[0].what}; checking again for up to {seconds:.0f} s")
     while faults and time.monotonic() < ends:
         time.sleep(_INTERVAL)
-        faults = jobs.faults(list(faults))
-    failures = tuple(
-        Finding(
-            what, _advice(cluster, host, name, what), in_app=name == "scheduler", blocks=name in _ESSENTIAL
-        )
-        for (host, name), what in faults.items()
-    )
-    advice = f"find the reason with `{cluster.command('alerts test')}`"
-    refusals = (
-        Finding(problem.what, f"list the silences with `{cluster.command('alerts list')}`", Severity.REMARK)
-        if problem.is_remark
-        else Finding(problem.what, advice, blocks=False)
-        for problem in sorted(jobs.refusals)
-    )
-    return (*failures, *refusals, *jobs.history_remarks())
+        faults = jobs.faults([*dict.fromkeys((fault.host, fault.service) for fault in faults)])
+    failing = sorted({name for state in jobs.receivers for name in state.failing})
+    is_silenced = any(state.is_silenced for state in jobs.receivers)
+    return FailedChecks(tuple(faults)), Receivers(tuple(failing), is_silenced), ShortHistories(jobs.periods)
 
 
-def short_histories(cluster: Cluster) -> tuple[Finding, ...]:
-    """Return a remark for each monitor whose history is too small. Only `check` reports a silent monitor."""
+def short_histories(cluster: Cluster) -> ShortHistories:
+    """Return the monitors whose history is too small. Only `check` reports a silent monitor."""
     jobs = _Jobs(cluster)
     jobs.faults([(host, "flower") for host in cluster.group("monitors")])
-    return jobs.history_remarks()
-
-
-def _advice(cluster: Cluster, host: str, name: str, what: str) -> str:
-    if "the task history" in what:
-        return (
-            "no task depends on the history, and the recorder resumes by itself; see docs/reference/pages.md"
-        )
-    if name == "valkey":  # `cluster restart` would stop at the master
-        logs = cluster.command("cluster logs", "--service", name)
-        return (
-            f"check the log with `{logs}`; to restart it, on {host}: sudo systemctl restart clusterkit-{name}"
-        )
-    if cluster.service_backend == "compose" and name == "metrics":
-        name = "flower"
-    return problems.restart(cluster, name)
+    return ShortHistories(jobs.periods)
 
 
 class _Jobs:
-    """Each check takes a host and a service's name, and returns what is wrong, or ""."""
+    """Each check takes a host and a service's name. It returns what is wrong or "", or that by `Check`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._secrets = cluster, secrets.of(cluster)
         self._file = ClusterFile.load(cluster.operator_file)
         #: Monitor -> what its recorder says about the history's period.
-        self._periods: dict[str, str] = {}
-        self.refusals: set[Problem] = set()
-        self._checks: dict[str, Callable[[str, str], str]] = {
+        self.periods: dict[str, str] = {}
+        self.receivers: list[Receivers] = []
+        self._checks: dict[str, Callable[[str, str], str | dict[Check, str]]] = {
             "scheduler": self._scheduler,
             "metrics": self._exporter,
             "proxy": self._proxy,
@@ -117,15 +93,15 @@ class _Jobs:
         if self._file.result_master:
             self._checks |= {"valkey": self._replica, "valkey-sentinel": self._sentinel}
 
-    def faults(self, services: list[tuple[str, str]]) -> dict[tuple[str, str], str]:
-        """Check ``services``, each a host and a name, in parallel. Describe those that fail."""
+    def faults(self, services: list[tuple[str, str]]) -> list[FailedCheck]:
+        """Check ``services``, each a host and a name, in parallel. Return the failed checks."""
         with ThreadPoolExecutor(32) as pool:
             pending = {
                 (host, name): pool.submit(self._checks[name], host, name)
                 for host, name in services
                 if name in self._checks
             }
-        faults = {}
+        faults = []
         for (host, name), future in pending.items():
             try:
                 fault = future.result()
@@ -133,20 +109,9 @@ class _Jobs:
                 fault = f"{error.request.url} returns HTTP {error.response.status_code}"
             except (httpx.HTTPError, RedisError, OSError, ValueError) as error:
                 fault = f"a request failed ({error})"
-            if fault:
-                faults[host, name] = f"service {name} on {host} runs, but {fault}"
+            details: dict[Check, str] = {"job": fault} if isinstance(fault, str) else fault
+            faults += [FailedCheck(host, name, check, detail) for check, detail in details.items() if detail]
         return faults
-
-    def history_remarks(self) -> tuple[Finding, ...]:
-        """Return the remarks of the recorders that `faults` has asked."""
-        advice = (
-            f"raise history_max_mib or lower history_days, then run `{self._cluster.command('cluster up')}`"
-        )
-        return tuple(
-            Finding(f"on {host}, {remark}", advice, Severity.REMARK)
-            for host, remark in sorted(self._periods.items())
-            if remark
-        )
 
     def _address(self, host: str) -> str:
         """Return the address that the certificate of ``host`` and the store's master know."""
@@ -163,18 +128,20 @@ class _Jobs:
             replace(self._file, result_url=url, result_master=""), retry_for=0, timeout=_TIMEOUT
         )
 
-    def _replica(self, host: str, _: str) -> str:
+    def _replica(self, host: str, _: str) -> dict[Check, str]:
         with self._master() as master, self._server(host, self._cluster.ports.results) as server:
             of_master, own = master.info(), server.info()
-        faults = []
+        faults: dict[Check, str] = {}
         if own["run_id"] != of_master["run_id"] and self._address(host) not in replicas_in_sync(of_master):
-            faults.append("it is not in sync with the master, so a failover to it would lose results")
+            faults["in sync"] = "it is not in sync with the master, so a failover to it would lose results"
         elif own.get("slave_priority") == 0:
-            faults.append("it has `replica-priority` 0, so Sentinel cannot promote it")
+            faults["priority"] = "it has `replica-priority` 0, so Sentinel cannot promote it"
         program, masters = ("Valkey" if "valkey_version" in info else "Redis" for info in (own, of_master))
         if program != masters:
-            faults.append(f"it is {program} and the master is {masters} (first read {MIXED_STORES_GUIDE})")
-        return "; ".join(faults)
+            faults["program"] = (
+                f"it is {program} and the master is {masters} (first read {MIXED_STORES_GUIDE})"
+            )
+        return faults
 
     def _sentinel(self, host: str, _: str) -> str:
         name = self._file.result_master
@@ -187,7 +154,7 @@ class _Jobs:
 
     def _scheduler(self, *_: str) -> str:
         with self._master() as store:
-            # Only a tick renews the lock. `schedule_problems` reports a crash.
+            # Only a tick renews the lock. A crash has its own entry.
             return "" if store.exists(LOCK, CRASH) else "no scheduler is active"
 
     def _get(
@@ -208,11 +175,11 @@ class _Jobs:
         self._get(host, "/healthcheck")  # nginx itself answers, with 403
         return ""
 
-    def _flower(self, host: str, _: str) -> str:
+    def _flower(self, host: str, _: str) -> dict[Check, str]:
         self._get(host, "/workers?json=1").raise_for_status()
         recorder = self._get(host, "/recorder").raise_for_status().json()
-        self._periods[host] = recorder["remark"]
-        return str(recorder["problem"])
+        self.periods[host] = recorder["remark"]
+        return {"history": recorder["problem"]}
 
     def _exporter(self, host: str, _: str) -> str:
         cluster, login = self._cluster, (METRICS_USER, self._secrets.metrics[METRICS_USER])
@@ -232,7 +199,7 @@ class _Jobs:
         reply = self._get(host, "/prometheus/api/v1/query?query=up").raise_for_status().json()
         states = {series["metric"]["job"]: series["value"][1] for series in reply["data"]["result"]}
         if name == "alertmanager":
-            self.refusals.update(
+            self.receivers.append(
                 receivers.of_receivers(self._get(host, receivers.QUERY).raise_for_status().json())
             )
         return "" if states.get(job) == "1" else f"Prometheus cannot scrape the job {job}"

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import certificates
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue.credentials import Rotations
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -48,26 +48,17 @@ def outdated(cluster: Cluster, broker: Broker, roles: Collection[str]) -> list[s
     return sorted(found)
 
 
-def remarks(cluster: Cluster, broker: Broker | None) -> list[Finding]:
-    """Return a remark for each unfinished rotation and outdated client. Without ``broker``, omit clients."""
-    roles, owner = secrets.of(cluster).unfinished, owners(cluster)
-    if len(certificates.trusted_cas(cluster)) > 1:
-        steps = {"the CA": cluster.command("tls renew --finish")}
-    else:
-        steps = {
-            f"{noun} {name}": cluster.command(f"{noun} rotate", name, "--finish")
-            for noun, name in (owner[role] for role in roles if role in owner)
+def observe(cluster: Cluster, broker: Broker | None) -> Rotations:
+    """Return the unfinished rotations and the outdated clients. Without ``broker``, omit the clients."""
+    owner = owners(cluster)
+    roles = [role for role in secrets.of(cluster).unfinished if role in owner]
+    unfinished: dict[str, tuple[str, ...]] = {"the CA": ("tls", "renew", "--finish")}
+    if len(certificates.trusted_cas(cluster)) <= 1:
+        unfinished = {
+            f"{noun} {name}": (noun, "rotate", name, "--finish")
+            for noun, name in map(owner.__getitem__, roles)
         }
-    found = [
-        Finding(
-            f"the rotation of {what} is unfinished, so old exports are still valid",
-            f"once every client has a new export, run `{command}`",
-            Severity.REMARK,
-        )
-        for what, command in steps.items()
-    ]
     try:
-        clients = outdated(cluster, broker, [role for role in roles if role in owner]) if broker else []
+        return Rotations(unfinished, tuple(outdated(cluster, broker, roles)) if broker else ())
     except ClusterUnreachableError as error:
-        return [*found, Finding(f"the outdated clients are unknown ({error})", "try again", Severity.REMARK)]
-    return [*found, *(Finding(client, "restart it with a new export", Severity.REMARK) for client in clients)]
+        return Rotations(unfinished, error=str(error))

@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.problem_setup import setup_of
-from clusterkit.ops.health import hang_problems, problems, queue_problems, schedule_problems, store_problems
+from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.health import (
+    deployments,
+    queue_problems,
+    store_problems,
+)
 from clusterkit.ops.health.facts import query_workers
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
@@ -21,15 +25,30 @@ from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor import catalogue
+from clusterkit.runtime.monitor.catalogue import Finding, Severity
+from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
+from clusterkit.runtime.monitor.catalogue.deployments import DevSession
+from clusterkit.runtime.monitor.catalogue.hosts import Clocks, EditedFiles, FullDisks
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
+    Paused,
     Queues,
+    Reports,
     Services,
     StoreInfo,
     Unreachable,
+    Workers,
+    WriteTest,
 )
+from clusterkit.runtime.monitor.catalogue.service_checks import FailedChecks
+from clusterkit.runtime.monitor.catalogue.store_capacity import ServerSetting, ServerSettings
+from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
+from clusterkit.runtime.monitor.catalogue.workers import Exports
+from clusterkit.runtime.remedies import Manual, Run
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from celery import Celery
 
     from clusterkit.ops.health.certificates import Certificates
@@ -71,17 +90,13 @@ class Status:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Each finding that makes the cluster unhealthy, followed by its fix."""
+        """Each cause that makes the cluster unhealthy, followed by its fix and a line for each symptom."""
         return tuple(str(finding) for finding in self.findings if finding.severity is Severity.PROBLEM)
 
     @property
     def blockers(self) -> tuple[str, ...]:
         """The `problems` that forbid maintenance. A bug in one task must not hold back a security update."""
-        return tuple(
-            str(finding)
-            for finding in self.findings
-            if finding.severity is Severity.PROBLEM and finding.blocks
-        )
+        return tuple(str(finding) for finding in self.findings if finding.blocks)
 
     @property
     def remarks(self) -> tuple[str, ...]:
@@ -103,7 +118,8 @@ class Status:
     def to_json(self) -> dict[str, Any]:
         """Return the status as a JSON-serialisable dict."""
         return {
-            **{name: value for name, value in asdict(self).items() if name != "findings"},
+            **asdict(replace(self, findings=())),
+            "findings": [finding.to_json() for finding in self.findings],
             "problems": self.problems,
             "remarks": self.remarks,
             "nodes": [node.to_json() for node in self.nodes],
@@ -115,72 +131,77 @@ class Status:
 
 
 def observations(facts: Facts) -> catalogue.Facts:
-    """Return what the queries have observed, for the catalogue."""
+    """Return what the queries have observed, for the catalogue. What they could not is left out."""
+    cluster, hosts = facts.cluster, facts.hosts
+    elsewhere = {
+        node: clock for node, clock in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
+    }
     return catalogue.Facts(
-        setup_of(facts.cluster),
-        Services(facts.hosts.services),
+        setup_of(cluster),
+        deployments.observe(cluster),
+        Services(hosts.services),
+        Clocks(hosts.clocks | elsewhere),
+        FullDisks(tuple((host, path, free) for (host, path), free in hosts.full_disks.items())),
+        EditedFiles(tuple((host, name, tuple(paths)) for (host, name), paths in hosts.edited.items())),
+        DevSession(hosts.dev_source) if hosts.dev_source else None,
         Unreachable({group: str(error) for group, error in facts.errors.items()}),
         None if "brokers" in facts.unknown else Brokers(facts.brokers),
-        None if "queues" in facts.unknown else Queues(facts.queues),
+        *(() if "queues" in facts.unknown else _of_queues(facts)),
+        Workers(_nodes(cluster, facts.workers)) if facts.workers else None,
         StoreInfo(facts.store) if facts.store else None,
-        *facts.hosts.observed,
+        *(() if "results" in facts.errors else _of_store(facts)),
+        facts.store_forecast,
+        ServerSettings(_settings(facts, Verdict.REFUSED), _settings(facts, Verdict.WEAKER, Verdict.UNKNOWN)),
+        FailedChecks(facts.failed_jobs),
+        facts.certificates and facts.certificates.observed(),
+        _exports(facts),
+        *hosts.observed,
         *facts.observed,
     )
 
 
+def _of_queues(facts: Facts) -> Iterator[object]:
+    own = {
+        name for name, queue in facts.queues.items() if queue_problems.belongs_to_app(facts.cluster, queue)
+    }
+    yield Queues(facts.queues)
+    yield MembersDown(facts.members_down, str(facts.unchecked or ""))
+    yield HeldMessages({name: held for name, held in facts.blocked.items() if name not in own})
+    if facts.declared:
+        yield queue_problems.compare(facts)
+
+
+def _of_store(facts: Facts) -> tuple[object, ...]:
+    return WriteTest(facts.write_error), Paused(tuple(facts.paused)), Reports(facts.reports)
+
+
+def _settings(facts: Facts, *verdicts: Verdict) -> tuple[ServerSetting, ...]:
+    checks = (check for check in (*facts.broker_checks, *facts.store_checks) if check.verdict in verdicts)
+    return tuple(ServerSetting(check.name, str(check.verdict), check.what, check.fix) for check in checks)
+
+
+def _exports(facts: Facts) -> Exports:
+    cluster, stats = facts.cluster, facts.workers.get("stats", {})
+    wanted = {name: worker.node_file(cluster, node).digest() for name, node in cluster.external.items()}
+    if cluster.external_scheduler:
+        wanted["scheduler"] = scheduler.node_file(cluster).digest()
+    running = {name: reply.get("clusterkit_export", "") for name, reply in stats.items()}
+    return Exports(wanted, running | {"scheduler": facts.scheduler_export})
+
+
+def _under_dev(finding: Finding) -> Finding:
+    """Return ``finding`` for a cluster that no command can change, as `clusterkit dev` holds its lock."""
+    if not isinstance(finding.remedy, Run):
+        return finding
+    return replace(finding, remedy=Manual(f"first stop `clusterkit dev` with Ctrl-C; {finding.remedy}"))
+
+
 def judge(facts: Facts) -> Status:
-    """Compare ``facts`` with the inventory."""
-    cluster, hosts, paused = facts.cluster, facts.hosts, facts.paused
-    statuses = _nodes(cluster, facts.workers) if facts.workers else ()
-    consumed = {queue for node in statuses if not node.problem and not node.retiring for queue in node.queues}
-    elsewhere = {
-        node: clock for node, clock in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
-    }
-    exports = {
-        name: stats.get("clusterkit_export", "") for name, stats in facts.workers.get("stats", {}).items()
-    }
-    findings = [
-        *(
-            Finding(
-                each.what,
-                str(each).removeprefix(f"{each.what}: "),
-                Severity(each.severity),
-                blocks=each.blocks,
-            )
-            for each in catalogue.diagnose(observations(facts))
-        ),
-        *store_problems.of_damage(facts),  # before its effects, whose advice would not help
-        *problems.of_unreachable(cluster, hosts.services, facts.errors),
-        *store_problems.for_status(facts),  # before the stalls that a full store causes
-        *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
-        *(_of_node(facts, node) for node in statuses if node.problem),
-        *hang_problems.check(cluster, facts.recent_hangs),
-        *problems.of_safeguards(cluster, statuses),
-        *problems.of_start_errors(cluster, statuses),
-        *problems.of_incompatible(cluster, statuses),
-        *problems.of_pauses(cluster, statuses, paused),
-        *problems.of_services(cluster, hosts.services),
-        *facts.failed_jobs,
-        *problems.of_edited(cluster, hosts.edited),
-        *problems.of_handovers(cluster, hosts.services),
-        *problems.of_disks(hosts.full_disks),
-        *problems.of_clocks(hosts.clocks | elsewhere),
-        *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),
-        *facts.findings(Verdict.REFUSED, Verdict.WEAKER, Verdict.UNKNOWN),
-        *(problems.of_release(cluster) or problems.of_deployment(cluster)),
-        *problems.of_skipped(cluster, statuses),
-        *(() if facts.write_error else facts.schedule_problems),
-        *schedule_problems.of_missed_runs(cluster, facts.missed_runs),
-        *store_problems.of_chords(facts),
-        *problems.of_exports(cluster, exports | {"scheduler": facts.scheduler_export}),
-        *facts.rotations,
-        *problems.of_dev(hosts.dev_source),
-        *dict.fromkeys(problem for node in statuses for problem in problems.of_degraded(node.degraded)),
-    ]
-    if refused := problems.of_refused_app(cluster):
-        findings = [*refused, *(finding for finding in findings if not finding.in_app)]
-    if hosts.dev_source:
-        findings = [problems.under_dev(cluster, finding) for finding in findings]
+    """Evaluate the catalogue of problems on ``facts``."""
+    cluster, hosts, paused, observed = facts.cluster, facts.hosts, facts.paused, observations(facts)
+    workers, findings = observed.get(Workers) or Workers(()), catalogue.diagnose(observed)
+    findings[:0] = [Finding(each.what, Manual(each.fix)) for each in store_problems.of_damage(facts)]
+    consumed = workers.consumed
     delay_queues = [queue for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX)]
     delays_known = "queues" not in facts.unknown and all(queue.counted for queue in delay_queues)
     backup = audit.last(cluster, "cluster backup")
@@ -188,7 +209,7 @@ def judge(facts: Facts) -> Status:
         cluster.name,
         facts.version,
         facts.brokers,
-        statuses,
+        workers.nodes,
         tuple(
             # A worker consumes it, so the broker's statistics predate a change of the queue's leader.
             replace(queue, counted=False)
@@ -199,7 +220,7 @@ def judge(facts: Facts) -> Status:
         ),
         hosts.services,
         urls.pages(cluster),
-        (*(facts.certificates.problems() if facts.certificates else ()), *findings),
+        tuple(map(_under_dev, findings) if hosts.dev_source else findings),
         drain_marks.marks(cluster),
         facts.certificates,
         facts.unknown,
@@ -209,11 +230,6 @@ def judge(facts: Facts) -> Status:
         tuple(paused.values()),
         sum(queue.messages for queue in delay_queues) if delays_known else None,
     )
-
-
-def _of_node(facts: Facts, node: NodeStatus) -> Finding:
-    blocked = None if node.answers else hang_problems.of_silent_node(node.name, facts.recent_hangs)
-    return blocked or problems.of_node(facts.cluster, node, facts.hosts.services)
 
 
 def nodes(cluster: Cluster, app: Celery) -> tuple[NodeStatus, ...]:

@@ -16,13 +16,14 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import quorum_members
+from clusterkit.runtime.monitor.catalogue.brokers import ALARM_ADVICE
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-__all__ = ["ALARM_ADVICE", "STATS_DELAY", "ApiError", "Broker", "Node", "Queue"]
+__all__ = ["STATS_DELAY", "ApiError", "Broker", "Node", "Queue"]
 
 #: Default request timeout in seconds.
 _TIMEOUT = 5.0
@@ -32,10 +33,6 @@ _MIN_TIMEOUT = 0.01
 _WRITE_TIMEOUT = 120.0
 #: Seconds to wait for fresh queue statistics; RabbitMQ updates them every 5 s.
 STATS_DELAY: Final = 6.0
-ALARM_ADVICE: Final = {
-    "memory": "let the workers empty the queues, or give the host more memory",
-    "disk": "free up space on the host's disk",
-}
 
 
 #: What a login may see: all of the cluster's own broker, or one virtual host of an existing broker.

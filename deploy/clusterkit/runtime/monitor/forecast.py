@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from redis.exceptions import ResponseError
 
 from clusterkit.runtime.contract import stored_results
+from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,19 +43,6 @@ _OVERHEAD: Final = (
     "mem_total_replication_buffers",
     "mem_aof_buffer",
 )
-
-
-@dataclass(frozen=True)
-class Forecast:
-    """Estimates for a result store. A default value means that there is no estimate."""
-
-    full_in: float | None = None
-    """Seconds until the store is full, if that is within 60 % of `result_expires`."""
-    window: float = 0
-    """The past seconds over which the rate was measured."""
-    task: str = ""
-    task_share: float = 0
-    """The task whose results take the most memory, and their share of the store's data, from 0 to 1."""
 
 
 @dataclass(frozen=True)

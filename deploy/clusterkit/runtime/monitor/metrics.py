@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 from clusterkit.runtime.contract import chord_records, counters, pauses, schedule_keys
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
-from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
-from clusterkit.runtime.monitor import forecast, quorum_members, timetable
+from clusterkit.runtime.monitor import forecast, observe, quorum_members, timetable
+from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
+from clusterkit.runtime.monitor.catalogue.queues import queue_stalled
+from clusterkit.runtime.monitor.catalogue.service_checks import replicas_missing
+from clusterkit.runtime.monitor.catalogue.workers import consumption
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.statistics import Queue
@@ -30,6 +35,8 @@ if TYPE_CHECKING:
     import redis
 
     from clusterkit.runtime.contract.counters import Histogram, Report
+    from clusterkit.runtime.monitor.catalogue.observations import Expected
+    from clusterkit.runtime.monitor.observe import Broker
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +70,12 @@ METRICS: Final[dict[str, Metric]] = {
         ("source",),
         "1 if the exporter could read a source, else 0. The `source` label is `results` (the result store)"
         " or `broker`.",
+    ),
+    "clusterkit_problem": Metric(
+        "gauge",
+        ("id", "subject"),
+        "1 for each [problem or remark](problems.md) that shows in the broker or the result store, even if"
+        " another one explains it.",
     ),
     "clusterkit_node_up": Metric(
         "gauge",
@@ -244,26 +257,19 @@ _OF_HOST: Final = "clusterkit_host_"
 Value = tuple[str, tuple[str, ...], tuple[Any, ...]]
 
 
-class Broker(Protocol):
-    """The parts of RabbitMQ's HTTP API that the collector uses."""
-
-    vhost: str
-
-    def queues(self) -> list[dict[str, Any]]:
-        """Return all queues, as listed by RabbitMQ's HTTP API."""
-
-    def nodes(self) -> list[dict[str, Any]]:
-        """Return all broker nodes, as listed by RabbitMQ's HTTP API."""
-
-    def query(self, path: str) -> Any:
-        """GET ``path`` from RabbitMQ's HTTP API and return the JSON body, or None if the request fails."""
-
-
 class Certificates(Protocol):
     """The expiry times of the servers' TLS certificates."""
 
     expiries: dict[tuple[str, str], float]
     """Unix times, by host and server."""
+
+
+class _Once:
+    """A `Broker` that repeats no successful request, for the metrics and the problems of one scrape."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.vhost = broker.vhost
+        self.queues, self.nodes, self.query = cache(broker.queues), cache(broker.nodes), cache(broker.query)
 
 
 class Metrics:
@@ -293,7 +299,8 @@ class Metrics:
     def values(self) -> Iterator[Value]:
         """Yield the samples from the result store and the broker, and whether each of the two answered."""
         queues: dict[str, Queue] = {}
-        for source, values in (("broker", self._of_broker), ("results", self.of_store)):
+        broker = cast("Broker", _Once(self._broker))
+        for source, values in (("broker", partial(self._of_broker, broker)), ("results", self.of_store)):
             try:
                 samples, up = list(values(queues)), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
@@ -301,23 +308,31 @@ class Metrics:
                 samples, up = [], 0
             yield "clusterkit_source_up", (source,), (up,)
             yield from samples
+        names = [name for name in self._names if name != DEAD_LETTERS]
+        try:
+            findings = flatten(diagnose(Facts(*observe.of_cluster(broker, self._store, names))))
+        except Exception as error:  # noqa: BLE001 - the other metrics are still exported
+            logger.warning("cannot evaluate the problems: %r", error)
+            findings = []
+        for labels in sorted({(finding.id, readable(finding.subject)) for finding in findings}):
+            yield "clusterkit_problem", labels, (1,)
 
     def of_store(self, queues: Mapping[str, Queue]) -> Iterator[Value]:
         """Yield the store's samples, and which ``queues`` have stalled. Raise `RedisError` if it is down."""
         reports = counters.read(self._store)
-        expected = counters.expected(self._store)
+        expected = observe.expected(self._store)
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
         yield "clusterkit_chords_overdue", (), (len(chord_records.due(self._store, chord_records.OVERDUE)),)
         yield from of_schedule(self._store)
-        yield from self._of_queues(queues, reports.values())
-        yield from self._of_store_health(expected.get("servers", []))
-        yield from _of_nodes(expected.get("nodes", {}), expected.get("external", {}), reports)
+        yield from self._of_queues(queues, reports)
+        yield from self._of_store_health(expected)
+        yield from _of_nodes(expected, reports)
         yield from _of_hosts(reports)
         for worker, report in reports.items():
             yield from _of_worker((logical(worker), worker), report)
 
-    def _of_store_health(self, servers: list[tuple[str, str, str, int]]) -> Iterator[Value]:
+    def _of_store_health(self, expected: Expected) -> Iterator[Value]:
         info: Any = self._store.info("memory", "replication", "clients")
         yield "clusterkit_store_memory_bytes", (), (info["used_memory"],)
         yield "clusterkit_store_memory_limit_bytes", (), (info["maxmemory"],)
@@ -329,9 +344,7 @@ class Metrics:
                 yield "clusterkit_store_full_in_seconds", (), (outlook.full_in,)
             if outlook.task:
                 yield "clusterkit_store_largest_task_ratio", (readable(outlook.task),), (outlook.task_share,)
-        stores = {address for _, name, address, _ in servers if name == "results"}
-        missing = len(stores - health.replicas_in_sync(info)) - 1 if stores else 0  # one is the master
-        yield "clusterkit_store_replicas_missing", (), (missing,)
+        yield "clusterkit_store_replicas_missing", (), (replicas_missing(expected, info),)
 
     def _of_dead_letters(self) -> Iterator[Value]:
         deaths = [(queue, reason) for queue in self._names if queue != DEAD_LETTERS for reason in REASONS]
@@ -339,20 +352,21 @@ class Metrics:
         for death, number in zip(deaths, found, strict=True):
             yield "clusterkit_dead_letters_total", death, (int(number or 0),)
 
-    def _of_queues(self, queues: Mapping[str, Queue], reports: Collection[Report]) -> Iterator[Value]:
+    def _of_queues(self, queues: Mapping[str, Queue], reports: dict[str, Report]) -> Iterator[Value]:
         names = [name for name in self._names if name != DEAD_LETTERS]
         paused = pauses.read(self._store, names)
-        stalled = {stall.name for stall in health.of_stalls(queues, reports, paused) if not stall.is_remark}
+        facts = Facts(Queues(dict(queues)), Reports.of(reports), Paused(tuple(paused)))
+        stalled = {stall.subject for stall in queue_stalled.find(facts)}
         for name in names:
             yield "clusterkit_queue_paused", (name,), (int(name in paused),)
             if name in queues:
                 yield "clusterkit_queue_stalled", (name,), (int(name in stalled),)
 
-    def _of_broker(self, found: dict[str, Queue]) -> Iterator[Value]:
+    def _of_broker(self, broker: Broker, found: dict[str, Queue]) -> Iterator[Value]:
         """Yield the samples from the broker, and add its task queues to ``found``."""
-        nodes, queues = self._broker.nodes(), self._broker.queues()
+        nodes, queues = broker.nodes(), broker.queues()
         running = [node["name"] for node in nodes if node.get("running")]
-        down = quorum_members.members_down(queues, running, self._broker.query, self._broker.vhost)
+        down = quorum_members.members_down(queues, running, broker.query, broker.vhost)
         missing = health.missing_replicas(map(Queue.from_api, queues), self._names, running)
         for name in sorted({*running, *down}):
             affected = {*down.get(name, ()), *missing.get(name, ())}
@@ -395,25 +409,10 @@ def of_schedule(store: redis.Redis) -> Iterator[Value]:
                 yield f"clusterkit_schedule_{field}_timestamp_seconds", labels, (seconds,)
 
 
-def _of_nodes(
-    expected: dict[str, Any], external: dict[str, Any], reports: dict[str, Report]
-) -> Iterator[Value]:
-    queues: dict[str, set[str]] = defaultdict(set)
-    running = set()
-    for worker, report in reports.items():
-        if not report.final:
-            name = worker.partition("@")[0]
-            for node in (logical(worker), f"{name}@{ANY_REPLICA}"):
-                running.add(node)
-                queues[node].update(report.queues)
-            if name in external and report.queues:  # a replica has series only while it consumes
-                expected[worker] = external[name][0]
-    expected |= {
-        f"{name}@{ANY_REPLICA}": wanted for name, (wanted, optional) in external.items() if not optional
-    }
-    for node, wanted in expected.items():
-        yield "clusterkit_node_up", (node,), (int(node in running),)
-        yield "clusterkit_node_consuming", (node,), (int(queues[node].issuperset(wanted)),)
+def _of_nodes(expected: Expected, reports: dict[str, Report]) -> Iterator[Value]:
+    for node, (is_up, consumes) in consumption(expected, reports).items():
+        yield "clusterkit_node_up", (node,), (int(is_up),)
+        yield "clusterkit_node_consuming", (node,), (int(consumes),)
 
 
 def _of_hosts(reports: dict[str, Report]) -> Iterator[Value]:

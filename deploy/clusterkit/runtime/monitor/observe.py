@@ -2,10 +2,34 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
-from clusterkit.runtime.contract import counters, pauses
-from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
+from redis.exceptions import RedisError
+
+from clusterkit.runtime.contract import chord_records, counters, hangs, pauses, schedule_keys
+from clusterkit.runtime.contract.store_keys import WRITE_TEST
+from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor import timetable
+from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
+from clusterkit.runtime.monitor.catalogue.hosts import Clocks, FullDisks
+from clusterkit.runtime.monitor.catalogue.observations import (
+    Brokers,
+    Expected,
+    Paused,
+    Queues,
+    Reports,
+    StoreInfo,
+    Unreachable,
+    WriteTest,
+)
+from clusterkit.runtime.monitor.catalogue.setup import Setup
+from clusterkit.runtime.monitor.catalogue.tasks import MissedRuns, OverdueChords, Schedule
+from clusterkit.runtime.monitor.catalogue.workers import Hangs
+from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.monitor.queues.statistics import Node, Queue
+from clusterkit.runtime.monitor.quorum_members import members_down
+from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
+from clusterkit.runtime.util.host_capacity import is_full
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -13,7 +37,118 @@ if TYPE_CHECKING:
     import redis
 
 
-def of_store(store: redis.Redis, queues: Collection[str]) -> Iterator[object]:
-    """Yield the facts that the result ``store`` holds. Raise `RedisError` if it does not answer."""
-    yield Reports({node: report for node, report in counters.read(store).items() if not report.final})
-    yield Paused(tuple(pauses.read(store, queues)))
+class Broker(Protocol):
+    """The parts of RabbitMQ's HTTP API that a monitor uses."""
+
+    vhost: str
+
+    def queues(self) -> list[dict[str, Any]]:
+        """Return all queues, as listed by RabbitMQ's HTTP API."""
+
+    def nodes(self) -> list[dict[str, Any]]:
+        """Return all broker nodes, as listed by RabbitMQ's HTTP API."""
+
+    def query(self, path: str) -> Any:
+        """GET ``path`` from RabbitMQ's HTTP API and return the JSON body, or None if the request fails."""
+
+
+def of_store(store: redis.Redis) -> Iterator[object]:
+    """Yield the facts in the result ``store`` that every consumer reads. Its errors propagate."""
+    yield Hangs(hangs.read(store))
+    yield missed_runs(store)
+    yield overdue_chords(store)
+
+
+def missed_runs(store: redis.Redis) -> MissedRuns:
+    """Return the periodic tasks that have missed a run."""
+    entries = timetable.entries(store)
+    return MissedRuns(
+        {entry["name"]: timetable.relative(entry["due"]) for entry in entries if entry["missed"]}
+    )
+
+
+def overdue_chords(store: redis.Redis) -> OverdueChords:
+    """Return the chords that are overdue, or have expired."""
+    overdue = chord_records.due(store, chord_records.OVERDUE)
+    return OverdueChords(
+        tuple(readable(record.body) for _, record, _ in overdue if record),
+        tuple(readable(group_id) for group_id, record, _ in overdue if not record),
+        overdue[0][2] if overdue else 0,
+    )
+
+
+def write_test(store: redis.Redis) -> WriteTest:
+    """Write to ``store``. One that is out of memory still answers reads, but tasks cannot save results."""
+    try:
+        store.set(WRITE_TEST, "", px=1)
+    except RedisError as error:
+        return WriteTest(str(error))
+    return WriteTest("")
+
+
+def expected(store: redis.Redis) -> Expected:
+    """Return what the last deployment has started."""
+    record = counters.expected(store)
+    addresses = tuple(address for _, name, address, _ in record.get("servers", ()) if name == "results")
+    return Expected(
+        record.get("nodes", {}), record.get("external", {}), record.get("scheduler", False), addresses
+    )
+
+
+def setup_of(names: Collection[str], started: Expected) -> Setup:
+    """Return what a monitor knows of the inventory. ``names`` are the task queues."""
+    nodes = [*started.external.values(), *((queues, False) for queues in started.nodes.values())]
+    # A queue needs no consumer if all its nodes may scale to zero.
+    served = (name for name in names if {optional for queues, optional in nodes if name in queues} != {True})
+    return Setup(queues=tuple(names), served_queues=tuple(served))
+
+
+def of_cluster(
+    broker: Broker, store: redis.Redis, names: Collection[str], writer: redis.Redis | None = None
+) -> list[object]:
+    """Return the facts that a monitor has without asking a host or a worker. ``names`` are the task queues.
+
+    A server that does not answer is a fact too, so this raises none of their errors. ``writer`` is a client
+    of the store that may write.
+    """
+    facts: list[object] = [Setup(queues=tuple(names), served_queues=tuple(names))]
+    errors = {}
+    try:
+        facts += [*_of_broker(broker)]
+    except (ClusterkitError, *ERRORS):
+        errors["brokers"] = "the broker does not answer"
+    try:
+        facts += [*_for_monitors(store, names), write_test(writer) if writer else None]
+    except (ClusterkitError, RedisError):
+        errors["results"] = "the result store does not answer"
+    return [*facts, Unreachable(errors)]
+
+
+def _of_broker(broker: Broker) -> Iterator[object]:
+    nodes, listed = tuple(map(Node.from_api, broker.nodes())), broker.queues()
+    running = [node.name for node in nodes if node.running]
+    yield Brokers(nodes)
+    yield Queues({item["name"]: Queue.from_api(item) for item in listed})
+    yield MembersDown(members_down(listed, running, broker.query, broker.vhost))
+
+
+def _for_monitors(store: redis.Redis, names: Collection[str]) -> Iterator[object]:
+    """Yield `of_store`, and substitutes for what the status learns from the inventory and the hosts."""
+    started = expected(store)
+    info: Any = store.info("memory", "replication", "clients")
+    yield from (started, setup_of(names, started), StoreInfo(info))
+    yield Schedule(is_active=bool(store.exists(schedule_keys.LOCK)))
+    yield Paused(tuple(pauses.read(store, names)))
+    yield (reports := Reports.of(counters.read(store)))
+    yield from _of_hosts({node.partition("@")[2]: report for node, report in reports.by_node.items()})
+    yield from of_store(store)
+
+
+def _of_hosts(reports: dict[str, counters.Report]) -> Iterator[object]:
+    yield Clocks({host: round(report.clock_ahead or 0) for host, report in reports.items()})
+    disks = [
+        (host, int(report.host["disk_free_bytes"]), int(report.host["disk_size_bytes"]))
+        for host, report in reports.items()
+        if report.host
+    ]
+    yield FullDisks(tuple((host, "", free) for host, free, size in disks if is_full(free, size)))

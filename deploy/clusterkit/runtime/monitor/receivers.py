@@ -8,9 +8,9 @@ from http.client import HTTPException
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from clusterkit.runtime.monitor.queues.health import Problem
+from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.service_checks import RECEIVER_FAILS, PrometheusSilent, Receivers
 
-RECEIVER_FAILS: Final = "ClusterkitReceiverFails"
 #: The environment variable in which Flower gets the port of its host's Prometheus, if there is one.
 PORT_VARIABLE: Final = "CLUSTERKIT_PROMETHEUS_PORT"
 _SILENCES: Final = "alertmanager_silences"
@@ -20,23 +20,23 @@ QUERY: Final = "/prometheus/api/v1/query?" + urlencode(
 )
 
 
-def of_receivers(reply: dict[str, Any]) -> list[Problem]:
-    """Return a problem for each receiver in Prometheus's ``reply`` to `QUERY`, and a remark on silences."""
+def of_receivers(reply: dict[str, Any]) -> Receivers:
+    """Return the failing receivers and the silences in Prometheus's ``reply`` to `QUERY`."""
     metrics = [series["metric"] for series in reply["data"]["result"]]
-    problems = [
-        Problem("failing", name, f"an alert did not reach the receiver {name} in the last 3 minutes")
-        for name in sorted({labels["receiver"] for labels in metrics if labels["__name__"] != _SILENCES})
-    ]
-    if any(labels["__name__"] == _SILENCES for labels in metrics):
-        problems.append(Problem("failing", "", "some or all alerts are silenced", is_remark=True))
-    return problems
+    failing = sorted({labels["receiver"] for labels in metrics if labels["__name__"] != _SILENCES})
+    return Receivers(tuple(failing), is_silenced=any(labels["__name__"] == _SILENCES for labels in metrics))
 
 
-def on_this_host(port: str, timeout: float) -> list[str]:
-    """Describe the problems that the Prometheus on ``port`` of loopback knows, or that it does not answer."""
+def observe(port: str, timeout: float) -> Receivers | PrometheusSilent:
+    """Return what the Prometheus on ``port`` of loopback knows, or that it does not answer."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         with opener.open(f"http://127.0.0.1:{port}{QUERY}", timeout=timeout) as response:
-            return [problem.what for problem in of_receivers(json.load(response))]
+            return of_receivers(json.load(response))
     except (OSError, HTTPException, ValueError):
-        return ["Prometheus does not answer, so this monitor sends no alerts"]
+        return PrometheusSilent()
+
+
+def on_this_host(port: str, timeout: float) -> list[str]:
+    """Describe the problems that `observe` shows."""
+    return [finding.what for finding in diagnose(Facts(observe(port, timeout)))]

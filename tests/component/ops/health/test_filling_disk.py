@@ -16,11 +16,11 @@ from kombu import Connection
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health import facts
 from clusterkit.ops.health.doctor import broker, doctor
-from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.queues import removal
 from clusterkit.ops.remote import management
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import Finding
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
 from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT, eventually

@@ -28,7 +28,7 @@ from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.schedule_keys import LOCK, REPORT, ROWS
 from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor import observe
 from tests.support.clusters import faults
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
@@ -124,7 +124,7 @@ class Schedulers:
     def missed(self, hour: int, minute: int = 1, day: int = 1) -> set[str]:
         """Return the entries that a monitor reports at this time."""
         with time_machine.travel(datetime(2040, 6, day, hour, minute, tzinfo=UTC)):
-            return {problem.name for problem in health.of_schedule(self.store)}
+            return set(observe.missed_runs(self.store).due)
 
     def wait_for_log(self, process: subprocess.Popen[bytes], text: str) -> None:
         eventually(lambda: text in self.logs[process].read_text(), what=text, needs=[process])

@@ -22,7 +22,8 @@ from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.store import chord_state, task_context
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor import observe
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.worker import reconciler
 from clusterkit.runtime.worker.reconciler import Activity
 from tests.support.servers.resultstore import Store, running, wait_until
@@ -108,18 +109,18 @@ def test_an_interrupted_send_calls_no_error_callback_and_outlasts_the_results(ch
 
 def test_only_an_overdue_or_expired_chord_is_a_problem(chord: Chord) -> None:
     def problems() -> list[tuple[str, str]]:
-        return [(problem.name, problem.what) for problem in health.of_chords(chord.admin)]
+        return [(each.id, each.what) for each in diagnose(Facts(observe.overdue_chords(chord.admin)))]
 
     chord.errors = [OperationalError("no confirm")]
     chord.count(1)
     assert problems() == [], "the reconciler still has time"
     chord.admin.zincrby(chord_records.INDEX, -5 * chord_records.OVERDUE, chord.id)
     ((name, what),) = problems()
-    assert name == "overdue"
+    assert name == "chords-overdue"
     assert re.fullmatch(rf"1 chord overdue by up to 10 ?m.* for body\[{chord.body.id}]", what)
     chord.admin.delete(chord_records.key(chord.id))
     ((name, what),) = problems()
-    assert name == "expired"
+    assert name == "chords-expired"
     assert re.fullmatch(f"1 chord can no longer finish.* group {chord.id}", what)
 
 

@@ -472,11 +472,10 @@ def test_each_alert_has_a_test_and_a_runbook_section(inventory: Inventory) -> No
 
 def test_each_link_is_a_page_of_flower(inventory: Inventory) -> None:
     (group,) = rules_of_a_monitor(inventory)["groups"]
-    assert alerts.LINKS.keys() <= {rule["alert"] for rule in group["rules"]}
     for rule in group["rules"]:
         link = urlsplit(rule["annotations"]["link"])
         pages = [page for page in flower._PAGES if re.fullmatch(page.path, link.path)]
-        assert pages, f"Flower has no page {link.path}: correct alerts.LINKS"
+        assert pages, f"Flower has no page {link.path}"
         source = inspect.getsource(sys.modules[pages[0].__module__])
         assert all(f'"{name}"' in source for name in parse_qs(link.query)), (
             f"{link.path} ignores {link.query}"

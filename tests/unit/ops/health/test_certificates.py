@@ -20,6 +20,8 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.credentials import pki
 from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE, Identity, Pki
 from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
+from clusterkit.runtime.monitor.catalogue.setup import Setup
 from tests.support.inputs import vaults
 
 ROOT: Final = Path(__file__).resolve().parents[4]
@@ -36,7 +38,7 @@ def no_vault_password(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def found(*shown: ServedCertificate, ca: timedelta = 3000 * DAY) -> Certificates:
-    return Certificates(NOW + ca, shown, NOW, ROTATE)
+    return Certificates(NOW + ca, shown, NOW)
 
 
 def good_for(left: timedelta, host: str = "h1", server: str = "amqp") -> ServedCertificate:
@@ -48,40 +50,44 @@ def kept(directory: Path, age: timedelta = timedelta()) -> Pki:
     return vaults.certificates(directory / "pki", IDENTITIES, now=NOW - age)
 
 
+def problems(served: Certificates) -> list[Finding]:
+    return diagnose(Facts(Setup(option=tuple(ROTATE.split()[3:])), served.observed()))
+
+
 def test_long_validity_is_no_problem() -> None:
-    assert found(good_for(RENEW_BEFORE)).problems() == []
+    assert problems(found(good_for(RENEW_BEFORE))) == []
 
 
 def test_reports_expiring_certificate_with_host_date_and_command() -> None:
-    (problem,) = map(str, found(good_for(45 * DAY), good_for(300 * DAY, "h2")).problems())
+    (problem,) = map(str, problems(found(good_for(45 * DAY), good_for(300 * DAY, "h2"))))
     assert problem == f"the certificate of h1 expires on 2026-06-15 12:00 UTC, in 45 days: {ROTATE}"
 
 
 def test_reports_expired_certificate() -> None:
-    (problem,) = map(str, found(good_for(-3 * DAY)).problems())
+    (problem,) = map(str, problems(found(good_for(-3 * DAY))))
     assert problem == f"the certificate of h1 expired on 2026-04-28 12:00 UTC, 3 days ago: {ROTATE}"
-    assert "in 5 hours" in str(found(good_for(timedelta(hours=5))).problems())
+    assert "in 5 hours" in str(problems(found(good_for(timedelta(hours=5)))))
 
 
 def test_groups_hosts_with_the_same_expiry() -> None:
-    (problem,) = map(str, found(good_for(9 * DAY), good_for(9 * DAY, "h2")).problems())
+    (problem,) = map(str, problems(found(good_for(9 * DAY), good_for(9 * DAY, "h2"))))
     assert "of h1, h2 expires" in problem
 
 
 def test_names_the_server_if_the_hosts_other_certificates_are_valid() -> None:
-    (problem,) = map(str, found(good_for(9 * DAY, server="sentinel"), good_for(300 * DAY)).problems())
+    (problem,) = map(str, problems(found(good_for(9 * DAY, server="sentinel"), good_for(300 * DAY))))
     assert "of h1 (sentinel) expires" in problem
 
 
 def test_advises_rotating_an_expiring_ca() -> None:
     left = 30 * DAY
-    ca, certificate = map(str, found(good_for(left), ca=left).problems())
+    ca, certificate = map(str, problems(found(good_for(left), ca=left)))
     assert ca.startswith("the certificate authority expires on 2026-05-31 12:00 UTC, in 30 days: ")
-    assert all(problem.endswith(f"{ROTATE} --new-ca") for problem in (ca, certificate))
+    assert all(problem.endswith("tls renew --new-ca --cluster lab") for problem in (ca, certificate))
 
 
 def test_reports_certificate_from_an_untrusted_ca() -> None:
-    (problem,) = map(str, found(ServedCertificate("h2", "amqp", NOW + 300 * DAY, trusted=False)).problems())
+    (problem,) = map(str, problems(found(ServedCertificate("h2", "amqp", NOW + 300 * DAY, trusted=False))))
     assert problem == f"h2 presents a certificate from an untrusted CA: {ROTATE}"
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from clusterkit.ops.health import hang_problems
-from clusterkit.ops.health.findings import Severity
-from clusterkit.ops.inventory.loader import load
 from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, Hang
-from tests.support.harness import ROOT
+from clusterkit.runtime.monitor.catalogue import Facts, Severity, diagnose
+from clusterkit.runtime.monitor.catalogue.observations import UNRESPONSIVE, NodeStatus, Workers
+from clusterkit.runtime.monitor.catalogue.workers import Hangs
 
 
 @pytest.mark.parametrize(
@@ -17,7 +16,7 @@ from tests.support.harness import ROOT
 )
 def test_only_repeated_recent_kills_are_a_problem(count: int, age: int, severity: Severity) -> None:
     kills = [Hang(KILLED, "io.b@h1", ("shop.solve",), 120, age)] * count
-    (finding,) = hang_problems.check(load("local", ROOT), kills)
+    (finding,) = diagnose(Facts(Hangs(tuple(kills))))
     assert (finding.severity, finding.blocks) == (severity, False)
     assert f"killed worker node io {count} times" in finding.what
     assert "while it ran shop.solve" in finding.what
@@ -28,4 +27,6 @@ def test_only_repeated_recent_kills_are_a_problem(count: int, age: int, severity
 )
 def test_only_its_own_current_block_explains_a_silent_node(node: str, age: int, explains: bool) -> None:
     blocks = [Hang(BLOCKED, "io.b@h1", ("shop.report",), 50, age)]
-    assert bool(hang_problems.of_silent_node(node, blocks)) == explains
+    silent = NodeStatus(node, "gevent", 0, (), 0, 0, 0, 0, UNRESPONSIVE)
+    first, _ = diagnose(Facts(Hangs(tuple(blocks)), Workers((silent,))))
+    assert first.id == ("node-blocked" if explains else "node-silent")

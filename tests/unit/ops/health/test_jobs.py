@@ -33,8 +33,8 @@ def test_reports_a_replica_that_is_detached_or_does_not_answer(tmp_path: Path) -
     store = Store(tmp_path, replicated=True)
 
     def faults() -> dict[str, str]:
-        by_service = Jobs(store).faults([(address, "valkey") for address in ADDRESSES])
-        return {host: fault for (host, _), fault in by_service.items()}
+        failed = Jobs(store).faults([(address, "valkey") for address in ADDRESSES])
+        return {check.host: check.detail for check in failed}
 
     try:
         for address in ADDRESSES:  # without Sentinels, which would repair the replica

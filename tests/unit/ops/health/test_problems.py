@@ -8,13 +8,23 @@ from typing import TYPE_CHECKING
 import pytest
 
 from clusterkit.ops.config import topology
-from clusterkit.ops.health import problems
+from clusterkit.ops.config.problem_setup import setup_of
+from clusterkit.ops.health import deployments, problems
 from clusterkit.ops.health.models import NodeStatus, ServiceStatus
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.remote.management import Node
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
+from clusterkit.runtime.monitor.catalogue.hosts import Clocks
+from clusterkit.runtime.monitor.catalogue.observations import (
+    UNRESPONSIVE,
+    Brokers,
+    Deployments,
+    Services,
+    Unreachable,
+    Workers,
+)
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -27,7 +37,11 @@ workers: {hosts: {h1: , h2: }}
 schedulers: {hosts: {h1: }}
 monitors: {hosts: {h1: }}
 """
-API_ERROR = ClusterUnreachableError("RabbitMQ's HTTP API does not answer")
+NO_BROKER = Unreachable({"brokers": "RabbitMQ's HTTP API does not answer"})
+
+
+def find(cluster: Cluster, *facts: object) -> list[Finding]:
+    return diagnose(Facts(setup_of(cluster), Deployments(), *facts))
 
 
 def service(name: str, state: str) -> ServiceStatus:
@@ -57,7 +71,7 @@ def containers(cluster: Cluster) -> Cluster:
 
 
 def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names: list[str]) -> None:
-    (found,) = problems.of_brokers(cluster, (node(names[0], running=False), *map(node, names[1:])))
+    (found,) = find(cluster, Brokers((node(names[0], running=False), *map(node, names[1:]))))
     assert found.what == f"broker node {names[0]} is down, or cut off from the others"
     assert found.fix == (
         "start it with `clusterkit cluster up --cluster test`;"
@@ -67,7 +81,7 @@ def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names:
 
 def test_advises_checking_the_network_for_an_isolated_broker(cluster: Cluster, names: list[str]) -> None:
     brokers = (node(names[0]), node(names[1], running=False), node(names[2]))
-    (found,) = problems.of_brokers(cluster, brokers, (service("rabbitmq", "running"),))
+    (found,) = find(cluster, Brokers(brokers), Services((service("rabbitmq", "running"),)))
     assert found.what.startswith(f"broker node {names[1]} is running, but its peers cannot see it")
     assert "make" not in found.fix
     assert "check the network" in found.fix
@@ -75,14 +89,14 @@ def test_advises_checking_the_network_for_an_isolated_broker(cluster: Cluster, n
 
 def test_advises_removing_a_broker_that_left_the_inventory(cluster: Cluster, names: list[str]) -> None:
     gone = names[0].replace("b1", "b0")
-    (found,) = problems.of_brokers(cluster, tuple(map(node, [*names, gone])))
+    (found,) = find(cluster, Brokers(tuple(map(node, [*names, gone]))))
     assert found.what.startswith("the broker has 4 nodes")
     assert found.fix == "clusterkit broker remove b0.example.org --cluster test"
 
 
 def test_does_not_advise_a_restart_for_a_partition(cluster: Cluster, names: list[str]) -> None:
     brokers = (node(names[0], partitioned_from=(names[1], names[2])), *map(node, names[1:]))
-    (found,) = problems.of_brokers(cluster, brokers)
+    (found,) = find(cluster, Brokers(brokers))
     assert f"reports a partition from {names[1]}, {names[2]}" in found.what
     assert "make" not in found.fix
     assert "check the network" in found.fix
@@ -99,42 +113,59 @@ def test_does_not_advise_a_restart_for_a_partition(cluster: Cluster, names: list
 def test_advises_no_outage_for_a_running_broker_that_does_not_answer(
     cluster: Cluster, beside: ServiceStatus
 ) -> None:
-    (hangs,) = problems.of_unreachable(cluster, (beside,), {"brokers": API_ERROR})
+    (hangs,) = (each for each in find(cluster, Services((beside,)), NO_BROKER) if each.subject == "brokers")
     assert hangs.fix == (
-        "check this machine's network and load, and the log with"
+        "cause unknown; check this machine's network and load, and the log with"
         " `clusterkit cluster logs --service rabbitmq --cluster test`,"
         " then run `clusterkit cluster status --timeout 300 --cluster test`"
     )
 
 
-def test_advises_starting_stopped_servers(cluster: Cluster) -> None:
-    services = (service("rabbitmq", "fatal"), service("valkey-sentinel", "stopped"))
-    found = problems.of_unreachable(cluster, services, {"brokers": API_ERROR, "results": API_ERROR})
-    assert [problem.fix for problem in found] == [
-        f"check the log with `clusterkit cluster logs --service {name} --cluster test`,"
-        " then start the service with `clusterkit cluster up --cluster test`"
-        for name in ("rabbitmq", "valkey-sentinel")
-    ]
-    (away,) = problems.of_unreachable(cluster, (service("host", "unreachable"),), {"results": API_ERROR})
-    assert away.fix == "run `clusterkit cluster preflight --cluster test` to find the cause"
+def outline(findings: list[Finding]) -> list[tuple[str, list[str]]]:
+    return [(f"{each.id} {each.subject}", [symptom.id for symptom in each.symptoms]) for each in findings]
 
 
-def test_ignores_retiring_service_and_advises_preflight_for_unreachable_host(
-    cluster: Cluster,
+@pytest.mark.parametrize(("stopped", "is_explained"), [(["h1"], False), (["h1", "h2"], True)])
+def test_only_a_stopped_majority_explains_an_unreachable_broker(
+    cluster: Cluster, stopped: list[str], is_explained: bool
 ) -> None:
-    found = problems.of_services(cluster, (service("worker-cpu", "retiring"), service("host", "unreachable")))
-    assert [problem.fix for problem in found] == [
-        "run `clusterkit cluster preflight --cluster test` to find the cause"
+    services = tuple(ServiceStatus(host, "rabbitmq", "fatal", 0, 0) for host in stopped)
+    first, *_ = find(cluster, Services(services), NO_BROKER)
+    assert outline([first]) == [
+        ("service-down rabbitmq@h1", ["broker-unreachable"])
+        if is_explained
+        else ("broker-unreachable brokers", [])
     ]
+
+
+def test_a_dead_host_is_one_cause_and_hides_no_other_fault(cluster: Cluster, names: list[str]) -> None:
+    silent = (
+        NodeStatus(name, "prefork", 0, ("cpu",), 0, 0, 0, 0, UNRESPONSIVE) for name in ("cpu@h1", "cpu@h2")
+    )
+    found = find(
+        cluster,
+        Services((service("host", "unreachable"), ServiceStatus("h2", "worker-io", "retiring", 0, 0))),
+        Brokers((node(names[0]), node(names[1], running=False), node(names[2]))),
+        Unreachable({"results": "timed out"}),
+        Workers(tuple(silent)),
+    )
+    assert outline(found) == [
+        ("host-unreachable h1", ["broker-down", "store-unreachable", "node-silent"]),
+        ("node-silent cpu@h2", []),
+    ]
+    assert "`clusterkit cluster preflight --cluster test`" in found[0].fix
+
+
+def test_a_stopped_service_explains_only_its_own_node(cluster: Cluster) -> None:
+    silent = (NodeStatus(name, "prefork", 0, (), 0, 0, 0, 0, UNRESPONSIVE) for name in ("cpu@h1", "io@h1"))
+    found = find(cluster, Services((service("worker-cpu.b", "fatal"),)), Workers(tuple(silent)))
+    assert outline(found) == [("service-down worker-cpu.b@h1", ["node-silent"]), ("node-silent io@h1", [])]
 
 
 def test_does_not_advise_starting_an_old_node_whose_replacement_runs(cluster: Cluster) -> None:
     states = {"worker-cpu": "stopped", "worker-cpu.b": "running", "worker-io": "stopped"}
     services = tuple(service(name, state) for name, state in states.items())
-    (stopped,), (handover,) = (
-        problems.of_services(cluster, services),
-        problems.of_handovers(cluster, services),
-    )
+    handover, stopped = find(cluster, Services(services))
     assert stopped.what == "service worker-io on h1: stopped"
     assert handover.what.endswith("left the replacement of these workers unfinished: cpu@h1")
 
@@ -150,9 +181,9 @@ def test_names_each_unresponsive_worker_service_once(cluster: Cluster) -> None:
 def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> None:
     lazy = NodeStatus("cpu@h1", "prefork", 1, (), 1, 0, 0, 0, "consumes nothing")
     found = [
-        *problems.of_services(containers, (service("flower", "exited"),)),
-        *problems.of_unreachable(containers, (), {"brokers": API_ERROR}),
-        problems.of_node(containers, lazy),
+        *find(containers, Services((service("flower", "exited"),))),
+        *find(containers, NO_BROKER),
+        *find(containers, Workers((lazy,))),
     ]
     assert len(found) == 3
     assert re.findall(r"clusterkit cluster (\w+)", " ".join(map(str, found))) == ["status"]
@@ -162,7 +193,7 @@ def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> 
 
 
 def test_reports_only_clocks_outside_the_tolerance() -> None:
-    (found,) = problems.of_clocks({"h1": 2, "h2": -95})
+    (found,) = diagnose(Facts(Clocks({"h1": 2, "h2": -95})))
     assert found.what == "the clock of h2 is 95 s behind"
 
 
@@ -185,9 +216,7 @@ def test_reports_a_deployment_that_did_not_finish(
     cluster.state_dir.mkdir(parents=True, exist_ok=True)
     for outcome, code in endings:
         audit.write(cluster, audit.AuditEntry("noon", "alice@control", 1, "cluster up --json", outcome, code))
-    found = problems.of_deployment(cluster)
-    assert ["by alice@control at noon did not finish" in problem.what for problem in found] == [
-        True
-    ] * is_problem
+    found = find(cluster, deployments.observe(cluster))
+    assert ("by alice@control at noon did not finish" in "".join(map(str, found))) == is_problem
     (cluster.state_dir / snapshot.BASELINE).touch()
-    assert problems.of_deployment(cluster) == [], "the deployment had changed nothing"
+    assert find(cluster, deployments.observe(cluster)) == [], "the deployment had changed nothing"

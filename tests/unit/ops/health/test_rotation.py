@@ -11,6 +11,7 @@ from clusterkit.ops.operations.access import rotate
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -21,5 +22,5 @@ def test_a_rotation_is_not_finished_while_the_broker_is_unreachable(stopped_clus
     secrets.renew(stopped_cluster, roles)
     with pytest.raises(ClusterUnreachableError):
         rotate._check_finish(stopped_cluster, roles, force=False)
-    remarks = rotation.remarks(stopped_cluster, session.monitor(stopped_cluster))
+    remarks = diagnose(Facts(rotation.observe(stopped_cluster, session.monitor(stopped_cluster))))
     assert remarks[-1].what.startswith("the outdated clients are unknown")

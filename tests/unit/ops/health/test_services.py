@@ -10,11 +10,14 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from clusterkit.ops.health import problems, services, unit_states
+from clusterkit.ops.config.problem_setup import setup_of
+from clusterkit.ops.health import services, unit_states
 from clusterkit.ops.health.models import NO_ANSWER, ServiceStatus
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
 from clusterkit.ops.remote.timings import TaskRun
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.observations import Services
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -79,7 +82,7 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
         *((first, name, "missing") for name in ("rabbitmq", "valkey", "scheduler", "flower")),
         (second, "host", "unreachable"),
     ]
-    assert str(problems.of_services(cluster, found.services[2:3])[0]) == (
+    assert str(diagnose(Facts(setup_of(cluster), Services(found.services[2:3])))[0]) == (
         "service scheduler on h1: missing: clusterkit cluster up --cluster test"
     )
     assert found.clocks == {first: 150}

@@ -19,8 +19,9 @@ from rich.console import Console
 
 from clusterkit.ops.cli import views
 from clusterkit.ops.config import topology
+from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.config.topology import DELAY_EXCHANGE
-from clusterkit.ops.health import facts, queue_problems, status
+from clusterkit.ops.health import facts, status
 from clusterkit.ops.health.certificates import Certificates, ServedCertificate
 from clusterkit.ops.health.models import Hosts, NodeStatus, ServiceStatus
 from clusterkit.ops.inventory import loader
@@ -32,6 +33,8 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import quorum_members, timetable
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
+from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues.health import missing_replicas
 
@@ -112,6 +115,9 @@ class Store(dict[str, str | None]):
 
     def set(self, *_: Any, **__: Any) -> None:
         pass
+
+    def exists(self, *_: str) -> bool:
+        return True
 
     def mget(self, keys: list[str]) -> list[str | None]:
         return [self.get(key) for key in keys]
@@ -299,8 +305,13 @@ def test_three_replicas_are_enough_on_a_larger_existing_broker() -> None:
     assert not missing_replicas([queue], ["cpu"], ["a", "b", "c", "d", "e"])
 
 
+def of_members(node: str, queues: list[str]) -> Finding:
+    (finding,) = diagnose(Facts(setup_of(CLUSTER), MembersDown({node: queues})))
+    return finding
+
+
 def test_warns_before_restarting_the_only_broker() -> None:
-    step = queue_problems.of_members(CLUSTER, NODE.name, ["cpu"]).fix
+    step = of_members(NODE.name, ["cpu"]).fix
     assert step.endswith("but save the messages first: docs/howto/brokers.md#a-single-broker")
 
 
@@ -309,7 +320,7 @@ def test_reports_critical_queue_without_the_raft_status_api() -> None:
     queues = [{"name": name, "members": members, "online": members} for name in ("cpu", "io")]
     answers = {"health/checks/node-is-quorum-critical": {"queues": [{"name": "io"}]}}
     ((node, down),) = quorum_members.members_down(queues, members, answers.get, "/").items()
-    problem = str(queue_problems.of_members(CLUSTER, node, down))
+    problem = str(of_members(node, down))
     assert problem.startswith("all broker nodes run, but a replica of queue io is down")
     assert "run `clusterkit broker restart`, which repairs" in problem
 
@@ -318,8 +329,8 @@ def test_reports_unresponsive_worker_node() -> None:
     control = Control()
     control.stats = dict  # type: ignore[method-assign]
     assert collect(control).problems[0] == (
-        "worker node cpu@localhost: does not answer: if this lasts more than a minute, check the log with"
-        " `clusterkit cluster logs --service worker-cpu`,"
+        "worker node cpu@localhost: does not answer: cause unknown; if this lasts more than a minute,"
+        " check the log with `clusterkit cluster logs --service worker-cpu`,"
         " then restart with `clusterkit cluster restart worker-cpu`"
     )
 
@@ -521,10 +532,8 @@ def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory)
     for host in ("h1", "h2"):
         drain_marks.mark(cluster, host, "")
     queues = {"io": replace(QUEUES["io"], consumers=0)}
-    known = facts.Facts(
-        drain_marks.without(cluster), 0, Hosts(()), version=VERSION, queues=queues, declared=DECLARED
-    )
-    found = queue_problems.check(known, ())
+    known = facts.Facts(drain_marks.without(cluster), 0, Hosts(()), queues=queues)
+    found = status.judge(known).findings
     (command,) = (problem.fix for problem in found if problem.what == "queue io has no consumer")
     assert command == "clusterkit host undrain h2 --cluster test"
 
@@ -591,7 +600,7 @@ def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.M
 def test_reports_dead_letters_blocked_in_their_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(facts, "STATS_DELAY", 0)
     (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
-    assert "2 dead letters cannot leave queue cpu: run `clusterkit cluster up`" in problem
+    assert "2 dead letters cannot leave queue cpu: cause unknown; run `clusterkit cluster up`" in problem
 
 
 def test_reports_unfinished_release_unless_it_is_in_progress(
@@ -660,9 +669,10 @@ def test_advice_under_make_dev_names_it_instead_of_commands_that_it_blocks() -> 
     hosts = Hosts(tuple(down), dev_source="/project")
     found = status_of(CLUSTER, app, broker, store, lambda: hosts).problems
     save = ": fix the error that `clusterkit dev` shows in its terminal, and save the file"
+    app_problem, flower = found
+    assert app_problem.splitlines()[0].endswith(save)
     for what in ("worker node cpu@", "service scheduler ", "queue cpu has no consumer"):
-        assert [problem for problem in found if problem.startswith(what) and problem.endswith(save)]
-    [flower] = [problem for problem in found if not problem.endswith(save)]
+        assert f"\n  - {what}" in app_problem
     assert flower.startswith(
         "service flower on localhost: exited: first stop `clusterkit dev` with Ctrl-C; check"
     )
@@ -717,7 +727,7 @@ def test_every_problem_names_a_command() -> None:
         declared={**DECLARED, "policies": DECLARED["policies"][1:]},
     )
     problems = (*found.problems, *all_unreachable().problems)
-    assert len(problems) > 10
+    assert len(problems) > 8
     assert [problem for problem in problems if "clusterkit " not in problem] == []
 
 
@@ -727,7 +737,7 @@ def test_lists_expired_certificate_first_and_shows_the_expiry(monkeypatch: pytes
         ServedCertificate("h1", "amqp", now - timedelta(days=3)),
         ServedCertificate("h2", "flower", now + timedelta(days=300)),
     )
-    certificates = Certificates(now + timedelta(days=3000), shown, now, "clusterkit tls renew --cluster x")
+    certificates = Certificates(now + timedelta(days=3000), shown, now)
     monkeypatch.setattr("clusterkit.ops.health.certificates.check", lambda _: certificates)
     found = collect(nodes=())
     assert "the certificate of h1 expired on 2026-04-28 00:00 UTC" in found.problems[0]
@@ -815,7 +825,9 @@ def test_does_not_advise_restarting_the_workers_of_a_dead_host(state: str) -> No
     control = Control()
     control.stats = dict  # type: ignore[method-assign]
     dead = collect(control, services=[ServiceStatus("localhost", "host", state, 0, 0)])
-    assert any("its host localhost does not answer either" in problem for problem in dead.problems)
-    assert [problem for problem in dead.problems if "cluster restart" in problem] == []
+    (problem,) = dead.problems
+    assert problem.startswith("host localhost ")
+    assert "\n  - worker node cpu@localhost: does not answer" in problem
+    assert "cluster restart" not in problem
     other = collect(control, services=[ServiceStatus("h2", "host", state, 0, 0)])
     assert any("cluster restart" in problem for problem in other.problems)

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from clusterkit.runtime.contract import counters
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.observations import Reports
 
 
 class Node:
@@ -29,7 +30,7 @@ class Node:
         return counters.Report("prefork", "", 2, 0, ("io",), final=False, tasks={}, retrying=retrying)
 
     def is_reported(self) -> bool:
-        return any(health.of_retries([self.report()]))
+        return bool(diagnose(Facts(Reports({"io@h1": self.report()}))))
 
 
 @pytest.fixture
@@ -50,8 +51,8 @@ def test_only_many_retries_over_a_minute_count(node: Node, times: int, every: fl
 def test_sums_the_retries_of_running_nodes(node: Node) -> None:
     node.retry(356, 1)
     report = node.report()
-    (problem,) = health.of_retries([report, report, replace(report, final=True)])
-    assert problem.is_remark
+    (problem,) = diagnose(Facts(Reports.of({"a": report, "b": report, "c": replace(report, final=True)})))
+    assert problem.severity == "remark"
     assert "fetch in queue io only retries on 2 worker nodes: 712 retries and no success" in problem.what
 
 

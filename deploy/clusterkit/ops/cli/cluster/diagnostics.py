@@ -33,8 +33,8 @@ def doctor(
     from clusterkit.ops.config import addresses
     from clusterkit.ops.health import checks
     from clusterkit.ops.health.doctor import doctor
-    from clusterkit.ops.health.findings import Severity
     from clusterkit.ops.operations.deploy import baseline, prepare
+    from clusterkit.runtime.monitor.catalogue import Severity
 
     loaded = load_deployed(cluster)
     with Progress(f"cluster {loaded.name}: doctor", [prepare.PREFLIGHT], stderr, detail="brief") as progress:
@@ -48,7 +48,7 @@ def doctor(
             )
         )
     if as_json:
-        print_json({"cluster": loaded.name, "findings": [finding.to_json() for finding in found]})
+        print_json({"cluster": loaded.name, "findings": [*map(doctor.to_json, found)]})
     else:
         views.show_findings(found, "" if found else f"no risks found on cluster {loaded.name}", stdout)
     problems = [finding for finding in found if finding.severity is not Severity.NOTE]

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import replace
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import advisories, broker_versions
 from clusterkit.ops.health import problems, queue_problems
-from clusterkit.ops.health.doctor.rules import NEARLY, rule
-from clusterkit.ops.health.findings import Finding, Severity
+from clusterkit.ops.health.doctor.rules import NEARLY, rule, shared
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.catalogue import Finding, Severity, brokers, queues
+from clusterkit.runtime.remedies import Manual
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,12 +40,7 @@ _ENTRIES_PER_MESSAGE: Final = 3
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
 def replicas_down(facts: Facts) -> Iterator[Finding]:
     """Report replicas that are down or missing on a running broker. Another failure may stop the queue."""
-    for finding in queue_problems.of_missing_replicas(facts):
-        yield replace(finding, seen=f"broker nodes: {len(facts.brokers)}")
-    for node, queues in facts.members_down.items():
-        yield replace(
-            queue_problems.of_members(facts.cluster, node, queues), seen=f"queues affected: {len(queues)}"
-        )
+    yield from shared(facts, brokers.queue_replicas_missing, brokers.queue_replicas_down)
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/alarms")
@@ -62,14 +56,14 @@ def broker_near_limit(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"broker node {node.name} has used most of its memory",
                 seen=f"{used // _MB:,} of {limit // _MB:,} MB",
-                fix="let the workers drain the queues, or add memory to the host",
+                remedy=Manual("let the workers drain the queues, or add memory to the host"),
             )
         free, needed = node.usage["disk_free"], node.usage["disk_free_limit"]
         if free < _DISK_FACTOR * needed:
             yield Finding(
                 f"the disk of broker node {node.name} is nearly full",
                 seen=f"{free // _MB:,} MB free; publishers are blocked below {needed // _MB:,} MB",
-                fix="free up disk space on the host",
+                remedy=Manual("free up disk space on the host"),
             )
 
 
@@ -88,7 +82,7 @@ def queue_fills_disk(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"queue {name} keeps everything since its oldest message on the broker's disk",
                 seen=f"{entries:,} log entries for {queue.messages:,} messages{size}; {cause}",
-                fix=fix,
+                remedy=Manual(fix),
             )
 
 
@@ -129,13 +123,13 @@ def _unacknowledged(facts: Facts, queue: str) -> tuple[str, str]:
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")
 def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
     """Report queues close to their limit, at which producers get errors or failed tasks are dead-lettered."""
-    for queue in facts.queues.values():
-        if queue.name == FAILED:
-            for problem in health.of_failed_tasks(queue):
-                fix = queue_problems.failed_tasks_advice(facts.cluster, problem).replace("`", "")
-                state = "nearly full" if problem.is_remark else "full"
-                yield Finding(f"the queue of failed tasks is {state}", seen=problem.what, fix=fix)
-            continue
+    for state, entry in (
+        ("full", queues.failed_tasks_full),
+        ("nearly full", queues.failed_tasks_nearly_full),
+    ):
+        for finding in shared(facts, entry):
+            yield Finding(f"the queue of failed tasks is {state}", finding.remedy, seen=finding.what)
+    for queue in (queue for queue in facts.queues.values() if queue.name != FAILED):
         limit, ready = queue.settings.get("max-length"), queue.ready
         if not limit or not NEARLY * limit <= ready < limit:  # `cluster status` reports a full queue.
             continue
@@ -147,7 +141,9 @@ def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
             fix = facts.cluster.command("queue resume", queue.name)
         else:
             fix = f"add worker processes, or raise `max_length` and run {facts.cluster.command('cluster up')}"
-        yield Finding(f"queue {queue.name} is nearly full", seen=f"{ready:,} of {limit:,} messages", fix=fix)
+        yield Finding(
+            f"queue {queue.name} is nearly full", seen=f"{ready:,} of {limit:,} messages", remedy=Manual(fix)
+        )
 
 
 @rule(Severity.NOTE, "docs/howto/queues.md#pause-a-queue")
@@ -155,7 +151,9 @@ def queue_paused(facts: Facts) -> Iterator[Finding]:
     """Report paused queues. Their tasks do not run, and a queue that fills up refuses its producers."""
     for queue, pause in facts.paused.items():
         yield Finding(
-            f"queue {queue} is paused", seen=str(pause), fix=facts.cluster.command("queue resume", queue)
+            f"queue {queue} is paused",
+            seen=str(pause),
+            remedy=Manual(facts.cluster.command("queue resume", queue)),
         )
 
 
@@ -185,7 +183,7 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"broker user {name!r} differs from the inventory",
                 seen="; ".join(other),
-                fix=f"{up} restores it",
+                remedy=Manual(f"{up} restores it"),
             )
         elif other and facts.cluster.own_broker and (name not in tenants or "administrator" in have["tags"]):
             delete = problems.on_host(
@@ -194,7 +192,7 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"broker user {name!r} is not managed by clusterkit",
                 seen="; ".join(other),
-                fix=f"{delete}; add your own applications to `producers` in the inventory",
+                remedy=Manual(f"{delete}; add your own applications to `producers` in the inventory"),
             )
 
 
@@ -220,7 +218,7 @@ def advisories_outdated(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "newer vulnerabilities of RabbitMQ and Valkey are not checked",
             seen=f"the advisories are as of {advisories.DATE}, {days} days ago",
-            fix="upgrade clusterkit, or compare your versions with the vendors' advisories",
+            remedy=Manual("upgrade clusterkit, or compare your versions with the vendors' advisories"),
         )
 
 
@@ -234,8 +232,10 @@ def erlang_unsupported(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"RabbitMQ {facts.version} runs on an Erlang version that it does not support",
             seen=f"Erlang {facts.erlang}; supported: {', '.join(map(str, supported))}",
-            fix="no fix is available in place, because Erlang comes with RabbitMQ's package;"
-            " a new cluster on Debian 13 gets Erlang 27 (docs/howto/migrate.md#move-to-another-cluster)",
+            remedy=Manual(
+                "no fix is available in place, because Erlang comes with RabbitMQ's package;"
+                " a new cluster on Debian 13 gets Erlang 27 (docs/howto/migrate.md#move-to-another-cluster)"
+            ),
         )
 
 
@@ -246,7 +246,9 @@ def _vulnerable(facts: Facts) -> Iterator[Finding]:
         if version:  # Redis reports no Valkey version
             for advisory in advisories.of_version(facts.cluster, package, version, facts.hosts.checked):
                 fix = advisory.fix if own[package] else "ask the server's operator whether it has the fixes"
-                yield Finding(advisory.what, fix, seen=f"{advisory.seen}; advisories as of {advisories.DATE}")
+                yield Finding(
+                    advisory.what, Manual(fix), seen=f"{advisory.seen}; advisories as of {advisories.DATE}"
+                )
 
 
 def _short(value: Any) -> str:

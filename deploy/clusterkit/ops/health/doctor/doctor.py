@@ -9,12 +9,12 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
 from clusterkit.ops.health import facts, jobs
 from clusterkit.ops.health.doctor import broker, retention, rules, workers  # noqa: F401 - they define the rules
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Drift, Hosts
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import Finding, Severity
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +50,7 @@ def collect(
         collected,
         cluster=loader.load(str(cluster.directory), cluster.root),
         expected_access=topology.definitions(cluster, secrets.of(cluster)),
-        short_histories=jobs.short_histories(cluster),
+        observed=(*collected.observed, jobs.short_histories(cluster)),
         backed_up=audit.last_backup(cluster),
         secrets_changed=keystore.last_change(cluster),
     )
@@ -67,8 +67,9 @@ def _checked(preflight: _Preflight) -> Hosts:
 
 def judge(collected: facts.Facts) -> list[Finding]:
     """Apply all rules to ``collected``. Return the findings, most severe first."""
-    return [
-        replace(finding, rule=rule.name, severity=rule.severity, source=rule.source)
-        for rule in RULES
-        for finding in rule.check(collected)
-    ]
+    return [finding for rule in RULES for finding in rule.check(collected)]
+
+
+def to_json(finding: Finding) -> dict[str, str]:
+    """Return the fields that `cluster doctor --json` prints."""
+    return {name: getattr(finding, name) for name in ("rule", "severity", "what", "seen", "source", "fix")}

@@ -6,10 +6,12 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import monitoring
-from clusterkit.ops.health import problems, store_problems
-from clusterkit.ops.health.doctor.rules import NEARLY, rule
-from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.preflight.report import Verdict
+from clusterkit.ops.config.problem_setup import setup_of
+from clusterkit.ops.health.doctor.rules import NEARLY, rule, shared
+from clusterkit.ops.health.status import observations
+from clusterkit.runtime.monitor.catalogue import Finding, Severity, service_checks, store_capacity, tasks
+from clusterkit.runtime.monitor.catalogue.hosts import service_edited
+from clusterkit.runtime.remedies import Edit, Manual
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,31 +31,31 @@ _STORED_DATA: Final[dict[Group, str]] = {"brokers": "queued tasks", "results": "
 @rule(Severity.DANGER, _CHECKS)
 def unsafe_server(facts: Facts) -> Iterator[Finding]:
     """Report policies, limits and result store settings that can lose tasks or results."""
-    yield from facts.findings(Verdict.REFUSED)
+    yield from shared(facts, store_capacity.unsafe_server)
 
 
 @rule(Severity.NOTE, _CHECKS)
 def weaker_guarantee(facts: Facts) -> Iterator[Finding]:
     """Report settings of the broker or result store that weaken a guarantee, or that cannot be read."""
-    yield from facts.findings(Verdict.WEAKER, Verdict.UNKNOWN)
+    yield from shared(facts, store_capacity.weaker_guarantee)
 
 
 @rule(Severity.DANGER, _STORE_SIZE)
 def store_full(facts: Facts) -> Iterator[Finding]:
     """Report a result store at its memory limit. Tasks wait until they can store their results."""
-    yield from store_problems.of_full(facts)
+    yield from store_capacity.of_full(observations(facts))
 
 
 @rule(Severity.WARNING, _STORE_SIZE)
 def store_nearly_full(facts: Facts) -> Iterator[Finding]:
     """Report a result store that is close to its memory limit, or will reach it at the present rate."""
-    yield from store_problems.of_filling(facts)
+    yield from store_capacity.of_filling(observations(facts))
 
 
 @rule(Severity.DANGER, "docs/promises.md#chords")
 def chord_stuck(facts: Facts) -> Iterator[Finding]:
     """Report chords whose body or error callbacks are overdue, or that can no longer finish."""
-    yield from store_problems.of_chords(facts)
+    yield from shared(facts, tasks.chords_overdue, tasks.chords_expired)
 
 
 @rule(Severity.WARNING, "docs/howto/alerts.md#clusterkitstoreconnections")
@@ -64,7 +66,7 @@ def store_connections(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "the result store has used most of its connections",
             seen=f"{connections:,} of {limit:,}",
-            fix=problems.more_connections(facts.cluster),
+            remedy=Manual(store_capacity.more_connections(setup_of(facts.cluster))),
         )
 
 
@@ -84,15 +86,17 @@ def schedule_target_missing(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"schedule entry {definition['name']!r} uses {what}",
             seen=seen,
-            fix="delete the entry where it was created (docs/howto/schedule.md), or add the task or queue",
+            remedy=Manual(
+                "delete the entry where it was created (docs/howto/schedule.md), or add the task or queue"
+            ),
         )
 
 
 @rule(Severity.WARNING, "docs/howto/schedule.md: the scheduler uses its host's clock")
 def schedule_overdue(facts: Facts) -> Iterator[Finding]:
     """Report periodic tasks stalled by an inactive scheduler or by a last-run time in the future."""
-    for problem in facts.schedule_problems:
-        yield Finding("scheduled tasks are not sent", seen=problem.what, fix=problem.fix)
+    for problem in shared(facts, tasks.scheduler_crashed, tasks.scheduler_missing, tasks.last_run_in_future):
+        yield Finding("scheduled tasks are not sent", problem.remedy, seen=problem.what)
 
 
 @rule(Severity.WARNING, "docs/howto/backup.md: restoring a cluster requires its passwords and CA")
@@ -106,13 +110,13 @@ def no_backup(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "there is no backup of this cluster",
             seen=f"passwords and certificates date from {changed}",
-            fix=backup,
+            remedy=Manual(backup),
         )
     elif facts.backed_up < facts.secrets_changed:
         yield Finding(
             "passwords or certificates changed since the last backup",
             seen=f"last change {changed}, last backup {_date(facts.backed_up)}",
-            fix=backup,
+            remedy=Manual(backup),
         )
 
 
@@ -127,15 +131,17 @@ def preflight_fails(facts: Facts) -> Iterator[Finding]:
     for problem in facts.hosts.refused:
         what, _, fix = problem.partition("\n")
         yield Finding(
-            "the next deployment would fail its preflight checks", seen=what, fix=fix.strip() or preflight
+            "the next deployment would fail its preflight checks",
+            seen=what,
+            remedy=Manual(fix.strip() or preflight),
         )
 
 
 @rule(Severity.WARNING, "docs/howto/operate.md")
 def started_with_edited_file(facts: Facts) -> Iterator[Finding]:
     """Report services that were started with an edited file, even if the file has since been restored."""
-    for finding in problems.of_edited(facts.cluster, facts.hosts.edited):
-        yield Finding(finding.what, finding.fix, seen="the checksum at its start was not the deployed one")
+    for finding in shared(facts, service_edited):
+        yield Finding(finding.what, finding.remedy, seen="the checksum at its start was not the deployed one")
 
 
 @rule(Severity.WARNING, "docs/howto/operate.md#check-for-risks")
@@ -146,20 +152,24 @@ def drift(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "hosts cannot be compared with their deployed state",
             seen="the last deployment failed, replaced worker nodes, or ran on another machine",
-            fix=f"{up} applies the inventory and records a new baseline",
+            remedy=Manual(f"{up} applies the inventory and records a new baseline"),
         )
     for host, changes in (facts.hosts.drift or {}).items():
         if changes is None:
             yield Finding(
                 f"{host} cannot be compared with its deployed state",
                 seen="the host did not list its files in time",
-                fix=f"check the host with {facts.cluster.command('cluster status')}, and try again",
+                remedy=Manual(
+                    f"check the host with {facts.cluster.command('cluster status')}, and try again"
+                ),
             )
         elif changes:
             yield Finding(
                 f"{host} was changed outside clusterkit",
                 seen=", ".join(changes),
-                fix=f"add any changes worth keeping to the inventory; {up} then rewrites the managed files",
+                remedy=Manual(
+                    f"add any changes worth keeping to the inventory; {up} then rewrites the managed files"
+                ),
             )
 
 
@@ -173,7 +183,7 @@ def restart_pending(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{host} has updates that take effect only after a restart",
                 seen="; ".join(checked.restart_reasons),
-                fix=f"run {stop}, reboot the host, and run {start}",
+                remedy=Manual(f"run {stop}, reboot the host, and run {start}"),
             )
 
 
@@ -181,14 +191,14 @@ def restart_pending(facts: Facts) -> Iterator[Finding]:
 def no_receiver(facts: Facts) -> Iterator[Finding]:
     """Report a cluster on hosts that sends no alerts. Ignore this if your own Prometheus sends them."""
     if nobody := monitoring.tells_nobody(facts.cluster):
-        yield Finding(nobody, monitoring.ADD_RECEIVER, seen="no receiver under `alerts`")
+        yield Finding(nobody, Edit(monitoring.ADD_RECEIVER, "alerts"), seen="no receiver under `alerts`")
 
 
 @rule(Severity.NOTE, "docs/reference/pages.md#what-is-kept")
 def history_too_small(facts: Facts) -> Iterator[Finding]:
     """Report a running monitor whose task history holds less than `history_days`, or will within a day."""
-    for remark in facts.short_histories:
-        yield Finding("the task history is too small for history_days", remark.fix, seen=remark.what)
+    for remark in shared(facts, service_checks.history_too_small):
+        yield Finding("the task history is too small for history_days", remark.remedy, seen=remark.what)
 
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
@@ -202,7 +212,9 @@ def not_replicated(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"all {what} are stored only on {hosts[0]}, and are lost if it fails",
                 seen=f"{len(facts.cluster.hosts)} hosts, one of them in `{group}`",
-                fix=f"add two hosts to the group `{group}`, then run {facts.cluster.command('cluster up')}",
+                remedy=Manual(
+                    f"add two hosts to the group `{group}`, then run {facts.cluster.command('cluster up')}"
+                ),
             )
 
 
@@ -221,6 +233,9 @@ def workers_may_starve_servers(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"worker nodes on {host} can use up the memory that its servers need",
                 seen=f"{host} is in `{'` and `'.join(servers)}`; no memory_max: {', '.join(nodes)}",
-                fix="set `memory_max` (such as 2G) on these nodes,"
-                f" then run {facts.cluster.command('cluster up')}",
+                remedy=Edit(
+                    "set `memory_max` (such as 2G) on these nodes,"
+                    f" then run {facts.cluster.command('cluster up')}",
+                    "memory_max",
+                ),
             )

@@ -1,41 +1,61 @@
-"""The types and the decorator for defining the diagnostic rules of `clusterkit cluster doctor`."""
+"""The doctor's entries of the catalogue: risks, most of which only the whole inventory can show.
+
+The status does not evaluate them. A risk that is also a problem takes its condition from that entry.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.status import observations
+from clusterkit.runtime.monitor import catalogue
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry
 
-    from clusterkit.ops.health.facts import Facts
-    from clusterkit.ops.health.findings import Finding, Severity
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from clusterkit.runtime.monitor.catalogue import Finding, Severity
 
 #: Fraction of a limit above which a rule warns, while there is still time to act.
 NEARLY: Final = 0.8
 
 
-@dataclass(frozen=True)
-class Rule:
-    """A diagnostic check. ``source`` cites the documentation or the test result that justifies the check."""
+class Rule(Entry):
+    """An entry whose one fact is the doctor's snapshot of the cluster."""
 
-    name: str
-    severity: Severity
-    source: str
-    summary: str
-    check: Callable[[Facts], Iterator[Finding]]
+    @property
+    def name(self) -> str:
+        """The name that the doctor prints."""
+        return self.id
+
+    def check(self, facts: Facts) -> list[Finding]:
+        """Return this rule's findings."""
+        return self.find(catalogue.Facts(facts))
 
 
 #: All rules, in the order of their definition.
 RULES: Final[list[Rule]] = []
 
 
-def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterator[Finding]]], Rule]:
-    """Return a decorator that adds a function to `RULES`, with its first docstring line as the summary."""
+def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterable[Finding]]], Rule]:
+    """Return a decorator that adds a function to `RULES`, with its first docstring line as the summary.
 
-    def decorate(check: Callable[[Facts], Iterator[Finding]]) -> Rule:
-        summary = (check.__doc__ or "").partition("\n")[0]
-        RULES.append(Rule(check.__name__.replace("_", "-"), severity, source, summary, check))
+    ``source`` cites the documentation or the test result that justifies the rule.
+    """
+
+    def decorate(check: Callable[[Facts], Iterable[Finding]]) -> Rule:
+        def condition(facts: catalogue.Facts) -> Iterable[Finding]:
+            return check(facts[Facts])
+
+        name, summary = check.__name__.replace("_", "-"), (check.__doc__ or "").partition("\n")[0]
+        RULES.append(Rule(name, Area.HOSTS, summary, condition, severity, source=source))
         return RULES[-1]
 
     return decorate
+
+
+def shared(facts: Facts, *entries: Entry) -> list[Finding]:
+    """Return what the status's ``entries`` find."""
+    observed = observations(facts)
+    return [finding for entry in entries for finding in entry.find(observed)]

@@ -6,10 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import routes, topology
-from clusterkit.ops.health import store_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
-from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.problems import stop_stray
+from clusterkit.ops.health.status import observations
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
 from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.records import drain_marks
@@ -17,6 +15,10 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.core.config import capabilities
 from clusterkit.runtime.core.config.profiles import LONG_TASK, PROFILES
+from clusterkit.runtime.monitor.catalogue import Finding, Severity
+from clusterkit.runtime.monitor.catalogue.store_capacity import is_full
+from clusterkit.runtime.monitor.catalogue.workers import stop_stray
+from clusterkit.runtime.remedies import Edit, Manual
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,8 +50,11 @@ def time_limit_too_long(facts: Facts) -> Iterator[Finding]:
             f"task {task} may run longer than the broker's consumer timeout",
             seen=f"the task's time_limit is {limit} s;"
             f" the consumer timeout of queue {queue} is {timeout:.0f} s",
-            fix=f"set `time_limit: {float(limit):.0f}` on worker node {' and '.join(nodes)}, then run"
-            f" {facts.cluster.command('cluster up')}",
+            remedy=Edit(
+                f"set `time_limit: {float(limit):.0f}` on worker node {' and '.join(nodes)}, then run"
+                f" {facts.cluster.command('cluster up')}",
+                "time_limit",
+            ),
         )
 
 
@@ -73,7 +78,7 @@ def _consumer_timeout(facts: Facts, queue: str) -> float:
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/workers.html#stopping-the-worker")
 def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
     """Report tasks that run longer than `stop_timeout`. Deploying a release would interrupt them."""
-    if store_problems.is_full(facts):  # the tasks only wait for the store
+    if is_full(observations(facts)):  # the tasks only wait for the store
         return
     for worker in facts.nodes:
         if worker.wanted is None:
@@ -86,8 +91,11 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{worker.name} is running a task for longer than its stop timeout",
                 seen=f"{task} for {seconds:.0f} s; {key} {timeout} s",
-                fix=f"set `{key}: {(limit or max(round(2 * seconds), LONG_TASK)) + STOP_MARGIN}`, then run"
-                f" {_apply(facts, worker)}",
+                remedy=Edit(
+                    f"set `{key}: {(limit or max(round(2 * seconds), LONG_TASK)) + STOP_MARGIN}`, then run"
+                    f" {_apply(facts, worker)}",
+                    key,
+                ),
             )
 
 
@@ -119,7 +127,10 @@ def time_limit_near(facts: Facts) -> Iterator[Finding]:
                 yield Finding(
                     f"{task['name']} on {worker.name} is about to hit its time limit and fail",
                     seen=f"running for {seconds:.0f} s; the limit is {limit:.0f} s",
-                    fix="raise the `time_limit` of the worker node or the task before it runs again",
+                    remedy=Edit(
+                        "raise the `time_limit` of the worker node or the task before it runs again",
+                        "time_limit",
+                    ),
                 )
 
 
@@ -135,8 +146,10 @@ def time_limit_not_enforced(facts: Facts) -> Iterator[Finding]:
                 f"{task} on {worker.name} has exceeded a time limit that its pool does not enforce",
                 seen=f"{seconds:.0f} s; time_limit {limit} s, pool {worker.wanted.pool};"
                 f" after {_consumer_timeout(facts, queue):.0f} s the broker redelivers it",
-                fix=f"if it hangs: {facts.cluster.command('cluster restart', worker.service)};"
-                " otherwise raise `time_limit`. `pool: prefork` enforces the limit",
+                remedy=Manual(
+                    f"if it hangs: {facts.cluster.command('cluster restart', worker.service)};"
+                    " otherwise raise `time_limit`. `pool: prefork` enforces the limit"
+                ),
             )
 
 
@@ -156,8 +169,11 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Finding]:
                 f"tasks wait on {worker.name} behind long ones, and {free[0]} could run them",
                 seen=f"{len(worker.waiting)} waiting; all {worker.slots} slots busy for at least"
                 f" {min(ages):.0f} s; prefetch_count {worker.stats['prefetch_count']}",
-                fix=f"set `prefetch_multiplier: 1` on worker node {worker.name.partition('@')[0]}, then run"
-                f" {_apply(facts, worker)}",
+                remedy=Edit(
+                    f"set `prefetch_multiplier: 1` on worker node {worker.name.partition('@')[0]}, then run"
+                    f" {_apply(facts, worker)}",
+                    "prefetch_multiplier",
+                ),
             )
 
 
@@ -170,7 +186,7 @@ def unknown_node(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"worker node {worker.name} is not in the inventory, so it receives no new releases",
             seen=f"it consumes from {', '.join(worker.queues)}",
-            fix=stop_stray(facts.cluster, worker.name),
+            remedy=stop_stray(observations(facts), worker.name),
         )
 
 
@@ -189,7 +205,9 @@ def node_not_checked(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "the tasks and settings of some worker nodes were not checked",
             seen=f"no reply from {', '.join(silent)}",
-            fix=f"run {facts.cluster.command('cluster status')}; a solo node replies only between tasks",
+            remedy=Manual(
+                f"run {facts.cluster.command('cluster status')}; a solo node replies only between tasks"
+            ),
         )
 
 
@@ -206,7 +224,7 @@ def settings_not_applied(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"the settings of {worker.name} differ from the inventory",
                 seen="; ".join(differ),
-                fix=_apply(facts, worker),
+                remedy=Manual(_apply(facts, worker)),
             )
 
 
@@ -239,9 +257,12 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{worker.name} replaces its pool processes after only a few tasks",
                 seen=f"{replaced} processes replaced for exceeding max_memory_per_child in {done} tasks",
-                fix=f"raise `max_memory_per_child`, then run {_apply(facts, worker)};"
-                f" {facts.cluster.command('cluster logs', '--service', worker.service)} shows their memory"
-                " use",
+                remedy=Edit(
+                    f"raise `max_memory_per_child`, then run {_apply(facts, worker)};"
+                    f" {facts.cluster.command('cluster logs', '--service', worker.service)} shows their"
+                    " memory use",
+                    "max_memory_per_child",
+                ),
             )
 
 
@@ -251,4 +272,4 @@ def priority_without_effect(facts: Facts) -> Iterator[Finding]:
     urgent = sorted(_attributes(facts, "priority"))
     for line in routes.ignored_priorities(urgent, facts.version) if urgent else ():
         what, _, fix = line.partition("; ")
-        yield Finding(what, seen=f"RabbitMQ {facts.version}", fix=fix)
+        yield Finding(what, seen=f"RabbitMQ {facts.version}", remedy=Manual(fix))

@@ -7,7 +7,6 @@ from enum import StrEnum
 from typing import Any
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.health.findings import Finding, Severity
 
 
 class Verdict(StrEnum):
@@ -32,12 +31,6 @@ class Check:
 
     def __str__(self) -> str:
         return f"{self.what}: {self.fix}" if self.fix else self.what
-
-    @property
-    def finding(self) -> Finding:
-        """This check as the status reports it, unless it holds. A server's setting forbids no maintenance."""
-        severity = Severity.PROBLEM if self.verdict is Verdict.REFUSED else Severity.REMARK
-        return Finding(self.what, self.fix, severity, seen=f"{self.name}: {self.verdict}", blocks=False)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.remedies import Remedy, Repair, Run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     Condition = Callable[["Facts"], Iterable["Finding"]]
 
@@ -37,7 +37,7 @@ class Severity(StrEnum):
 class Area(IntEnum):
     """What an entry is about. Findings are listed in this order, in which each area needs the ones before."""
 
-    HOSTS, CERTIFICATES, STORE, BROKER, DEPLOYMENT, SERVICES, WORKERS, QUEUES, TASKS, MONITORING = range(10)
+    HOSTS, CERTIFICATES, BROKER, STORE, DEPLOYMENT, SERVICES, WORKERS, QUEUES, TASKS, MONITORING = range(10)
 
 
 class _UnknownError(LookupError):
@@ -82,15 +82,34 @@ class Finding:
     """Besides ``subject``, the subjects and hosts whose symptoms this finding explains, or `ALL`."""
     seen: str = ""
     """The observed values, unless ``what`` includes them."""
-    id: str = ""
-    severity: Severity = Severity.PROBLEM
+    entry: Entry = field(default_factory=lambda: Entry("", Area.HOSTS, "", None), repr=False)
     symptoms: tuple[Finding, ...] = ()
-    """`diagnose` fills in these three."""
+    """The evaluation fills in these two."""
 
     @property
-    def entry(self) -> Entry:
-        """The entry that found this."""
-        return ENTRIES[self.id]
+    def id(self) -> str:
+        """The entry's ID."""
+        return self.entry.id
+
+    @property
+    def severity(self) -> Severity:
+        """The entry's severity."""
+        return self.entry.severity
+
+    @property
+    def source(self) -> str:
+        """The entry's source, which only the doctor's rules have."""
+        return self.entry.source
+
+    @property
+    def rule(self) -> str:
+        """The name of the doctor's rule, or "" for a finding of the status."""
+        return self.id if self.source else ""
+
+    @property
+    def fix(self) -> str:
+        """The remedy, in words."""
+        return f"cause unknown; {self.remedy}" if self.entry.is_symptom else str(self.remedy)
 
     @property
     def blocks(self) -> bool:
@@ -98,9 +117,7 @@ class Finding:
         return any(each.severity is Severity.PROBLEM and each.entry.blocks for each in (self, *self.symptoms))
 
     def __str__(self) -> str:
-        unknown = "cause unknown; " if self.id and self.entry.is_symptom else ""
-        lines = (f"{self.what}: {unknown}{self.remedy}", *(each.what for each in self.symptoms))
-        return "\n  - ".join(lines)
+        return "\n  - ".join((f"{self.what}: {self.fix}", *(each.what for each in self.symptoms)))
 
     def to_json(self) -> dict[str, Any]:
         """Return an item of the ``findings`` of `cluster status --json`."""
@@ -135,7 +152,7 @@ class Alert:
     """The page of Flower that shows it. The default is the Overview, which lists the problems."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Entry:
     """A kind of problem. `entry` describes the fields."""
 
@@ -152,13 +169,14 @@ class Entry:
     is_symptom: bool = False
     blocks: bool = True
     source: str = ""
+    """For a rule of the doctor: the documentation or the test result that justifies it."""
 
     def find(self, facts: Facts) -> list[Finding]:
         """Return this entry's findings, up to the first fact that its condition needs and ``facts`` lack."""
         findings: list[Finding] = []
         try:
             for finding in self.condition(facts) if self.condition else ():
-                findings.append(replace(finding, id=self.id, severity=self.severity))  # noqa: PERF401
+                findings.append(replace(finding, entry=self))  # noqa: PERF401
         except _UnknownError:
             pass
         return findings
@@ -228,7 +246,7 @@ def diagnose(facts: Facts, entries: Iterable[Entry] | None = None) -> list[Findi
     ]
 
 
-def flatten(findings: Sequence[Finding]) -> list[Finding]:
+def flatten(findings: Iterable[Finding]) -> list[Finding]:
     """Return ``findings``, each followed by its symptoms."""
     return [each for finding in findings for each in (finding, *finding.symptoms)]
 

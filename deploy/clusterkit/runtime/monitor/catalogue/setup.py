@@ -54,7 +54,8 @@ class Setup:
     receivers: dict[str, str] = field(default_factory=dict)
     """Receiver of alerts -> its type in Alertmanager."""
     monitor: str = ""
-    """The host whose Prometheus gets the alerts that are being generated; "" for the user's own."""
+    job: str = ""
+    """For generating alerts: the host of their Prometheus ("" for the user's own), and its scrape job."""
 
     @property
     def on_hosts(self) -> bool:

@@ -11,13 +11,14 @@ import pytest
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
-from clusterkit.ops.health import facts, queue_problems
+from clusterkit.ops.health import facts, status
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.queues import removal
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import definitions, management, session
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
+from clusterkit.runtime.monitor.catalogue.model import flatten
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 
@@ -54,7 +55,7 @@ def wait_for_finding(live: LiveCluster, text: str) -> None:
         queues = broker.queues()
         state = facts._recheck(broker, queues) | {"version": broker.version(), "declared": broker.declared()}
         snapshot = facts.Facts(live.model, 0, Hosts(()), queues=queues, **state)
-        return any(text in finding.what for finding in queue_problems.check(snapshot, live.model.queues))
+        return any(text in finding.what for finding in flatten(status.judge(snapshot).findings))
 
     eventually(is_reported, what=f"the status says: {text}", every=1)
 

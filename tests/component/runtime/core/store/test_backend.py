@@ -29,7 +29,6 @@ from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 
-from clusterkit.ops.health import problems
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
 from clusterkit.runtime.compat import versions
@@ -48,6 +47,7 @@ from clusterkit.runtime.core.store.connection import (
     store_client,
 )
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
+from clusterkit.runtime.monitor.catalogue.store_capacity import CLOSED_AT_ONCE
 from clusterkit.runtime.scheduler.scheduler import Scheduler
 from clusterkit.runtime.worker.admit.rates import ClusterRate
 from tests.support.inputs import vaults
@@ -615,7 +615,7 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
         try:
             wait_until("the server answers", trusting.ping)
             trusting.config_set("maxclients", 1)
-            with pytest.raises(redis.exceptions.ConnectionError, match=problems._CLOSED_AT_ONCE):
+            with pytest.raises(redis.exceptions.ConnectionError, match=CLOSED_AT_ONCE):
                 store_client(cluster_file(result_url=url, ca_file=str(system.ca_path)), retry_for=0).ping()
             trusting.config_set("maxclients", 100)
             public = cluster_file(result_url=url.replace("redis:", "rediss:"))

@@ -19,7 +19,6 @@ from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health.doctor import broker, doctor, retention, workers
 from clusterkit.ops.health.doctor.doctor import RULES, judge
 from clusterkit.ops.health.facts import Facts
-from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.broker import of_policies
 from clusterkit.ops.operations.deploy import baseline
@@ -27,6 +26,9 @@ from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import Severity
+from clusterkit.runtime.monitor.catalogue.service_checks import ShortHistories
+from clusterkit.runtime.monitor.catalogue.tasks import Schedule
 
 if TYPE_CHECKING:
     from clusterkit.ops.health.doctor.rules import Rule
@@ -129,14 +131,12 @@ def healthy(inventory: Inventory) -> Facts:
 
 @pytest.fixture
 def ill(inventory: Inventory) -> Facts:
-    overdue = Finding("the schedule is overdue by 60 min (poll), and no scheduler is active", "restart it")
+    overdue = Schedule(is_active=False, overdue=("poll",), overdue_minutes=60)
     facts = recorded("ill", inventory, **CHANGED)
     short = {"name": "short", "pattern": "^io$", "apply-to": "queues", "priority": 0}
     found = of_policies(facts.cluster, "/", {}, None, [short | {"definition": {"message-ttl": 60_000}}])
-    cut = Finding(
-        "on localhost, the size limit has cut the task history to 9h 0m instead of 7d 0h", "raise it"
-    )
-    return replace(facts, schedule_problems=(overdue,), broker_checks=tuple(found), short_histories=(cut,))
+    cut = ShortHistories({"localhost": "the size limit has cut the task history to 9h 0m instead of 7d 0h"})
+    return replace(facts, broker_checks=tuple(found), observed=(overdue, cut))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)

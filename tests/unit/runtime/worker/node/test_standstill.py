@@ -14,7 +14,8 @@ from celery.worker import state
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.core.config.profiles import PROFILE_VARIABLE
 from clusterkit.runtime.core.store.connection import store_client
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.queues.statistics import Queue
 from clusterkit.runtime.worker.node import standstill
 from tests.support.servers.resultstore import Store, running
@@ -85,8 +86,9 @@ def node(store: Store, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def verdict(*reports: counters.Report, ready: int = 516, held: int = 2, paused: str = "") -> str:
-    found = health.of_stalls({"io": Queue("io", "quorum", ready, held, 1)}, reports, [paused])
-    return next(("remark" if problem.is_remark else problem.what for problem in found), "")
+    live = Reports.of({f"io@h{number}": report for number, report in enumerate(reports)})
+    found = diagnose(Facts(Queues({"io": Queue("io", "quorum", ready, held, 1)}), live, Paused((paused,))))
+    return next(("remark" if problem.severity == "remark" else problem.what for problem in found), "")
 
 
 @pytest.mark.parametrize("task", ["pay", "new"])

@@ -1,0 +1,173 @@
+"""Hosts that do not answer, their disks and clocks, and the services that do not run on them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.monitor.catalogue import alerts
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, add, entry
+from clusterkit.runtime.monitor.catalogue.observations import (
+    NO_ANSWER,
+    RETIRING,
+    TIMED_OUT,
+    UNREACHABLE,
+    Services,
+)
+from clusterkit.runtime.remedies import Manual, Run
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from clusterkit.runtime.monitor.catalogue.model import Facts
+    from clusterkit.runtime.monitor.catalogue.observations import ServiceStatus
+    from clusterkit.runtime.remedies import Remedy
+
+#: The services of each group of servers. With Compose, a server is named after its host instead.
+_SERVERS: Final = {"brokers": ("rabbitmq",), "results": ("valkey", "valkey-sentinel")}
+_OF_SERVICE: Final = (
+    "broker-unreachable", "broker-down", "store-unreachable", "store-rejects-writes",
+    "sentinel-cannot-fail-over", "node-silent", "scheduler-missing",
+)  # fmt: skip
+FREE_SPACE: Final = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
+_MISSING: Final = (alerts.BROKER_MISSING, alerts.STORE_REPLICA_MISSING, alerts.NODE_MISSING)
+
+
+@dataclass(frozen=True)
+class FullDisks:
+    """The host, mount point and free bytes of each filesystem that counts as full."""
+
+    all: tuple[tuple[str, str, int], ...]
+
+
+@dataclass(frozen=True)
+class Clocks:
+    """Host or worker node -> the seconds by which its clock is ahead of the observer's."""
+
+    offsets: dict[str, int]
+
+
+@dataclass(frozen=True)
+class EditedFiles:
+    """The host, name and files of each running service that started with other files than were deployed."""
+
+    all: tuple[tuple[str, str, tuple[str, ...]], ...]
+
+
+def _is_down(service: ServiceStatus) -> bool:
+    return service.state not in {"running", RETIRING}
+
+
+def _takes_down(service: ServiceStatus, names: Collection[str]) -> bool:
+    return _is_down(service) and (service.state in NO_ANSWER or service.name in {*names, service.host})
+
+
+def _affected(facts: Facts, service: ServiceStatus) -> tuple[str, ...]:
+    """Return the subjects that cannot work without ``service``. A group needs only a majority."""
+    setup, services = facts.setup, facts[Services].all
+    subjects = [node_of(service)] if service.name.startswith("worker-") else []
+    if _takes_down(service, _SERVERS["brokers"]):
+        subjects += [node for node, host in setup.broker_hosts.items() if host == service.host]
+    for group, names in _SERVERS.items():
+        hosts = set(setup.group(group))
+        down = {other.host for other in services if other.host in hosts and _takes_down(other, names)}
+        if service.host in hosts and _takes_down(service, names) and 2 * len(down) >= len(hosts):
+            subjects.append(group)
+    schedulers = [other for other in services if other.name == "scheduler"]
+    if service.host in setup.group("schedulers") and (service in schedulers or service.state in NO_ANSWER):
+        subjects += ["scheduler"] if all(map(_is_down, schedulers)) else []
+    return tuple(subjects)
+
+
+def _silent_hosts(facts: Facts, state: str, what: str, remedy: Remedy) -> Iterator[Finding]:
+    for service in facts[Services].all:
+        if service.state == state:
+            yield Finding(
+                f"host {service.host} {what}", remedy, service.host, affects=_affected(facts, service)
+            )
+
+
+@entry(Area.HOSTS, Manual, explains=_OF_SERVICE, alerts=_MISSING)
+def host_unreachable(facts: Facts) -> Iterator[Finding]:
+    """SSH cannot connect to a host."""
+    preflight = facts.setup.run("cluster preflight")
+    advice = Manual(f"start the host, or if it runs, run `{preflight}` to find the cause")
+    return _silent_hosts(facts, UNREACHABLE, "is unreachable", advice)
+
+
+@entry(Area.HOSTS, Manual, explains=_OF_SERVICE, alerts=_MISSING)
+def host_timed_out(facts: Facts) -> Iterator[Finding]:
+    """A host did not list its services in time."""
+    advice = Manual(
+        "the host or this machine is overloaded, or the host hangs; check their load and try again"
+    )
+    return _silent_hosts(facts, TIMED_OUT, f"gave {TIMED_OUT}", advice)
+
+
+@entry(
+    Area.HOSTS,
+    Manual,
+    explains=("broker-alarm", "queue-replicas-down", "store-rejects-writes"),
+    alerts=(alerts.DISK_FULL, alerts.BROKER_ALARM),
+)
+def disk_full(facts: Facts) -> Iterator[Finding]:
+    """A host's disk is full. Only a host with worker nodes or a broker has an alert."""
+    for host, path, free in facts[FullDisks].all:
+        what = f"the disk of {host} is full ({path + ' has ' if path else ''}{free // 10**6} MB free)"
+        affects = ("results",) if host in facts.setup.group("results") else ()
+        yield Finding(what, Manual(FREE_SPACE), host, affects=affects)
+
+
+add(Entry("disk-fills", Area.HOSTS, "A disk will be full within 4 hours.", None, alerts=(alerts.DISK_FILLS,)))
+
+
+@entry(Area.HOSTS, Manual, no_alert="NTP's own monitoring covers it.")
+def clock_wrong(facts: Facts) -> Iterator[Finding]:
+    """The clock of a host or an external node is more than 30 s off."""
+    advice = Manual("synchronise it with NTP: apt-get install systemd-timesyncd (or chrony)")
+    for host, offset in facts[Clocks].offsets.items():
+        if abs(offset) > CLOCK_TOLERANCE:
+            what = f"the clock of {host} is {abs(offset)} s {'ahead' if offset > 0 else 'behind'}"
+            yield Finding(what, advice, host)
+
+
+def node_of(service: ServiceStatus) -> str:
+    """Return the worker node that the worker ``service`` runs, such as `cpu@h1` for `worker-cpu.b`."""
+    return logical(f"{service.name.removeprefix('worker-')}@{service.host}")
+
+
+def stopped_for_another(services: Collection[ServiceStatus]) -> list[ServiceStatus]:
+    """Return the stopped worker services whose node runs as another instance, as `stop_first` leaves them."""
+    workers = [service for service in services if service.name.startswith("worker-")]
+    running = {node_of(service) for service in workers if service.state == "running"}
+    return [service for service in workers if service.state == "stopped" and node_of(service) in running]
+
+
+@entry(Area.SERVICES, Run, explains=_OF_SERVICE, alerts=_MISSING)
+def service_down(facts: Facts) -> Iterator[Finding]:
+    """A service is not running. Flower and a standby scheduler have no alert."""
+    setup, services = facts.setup, facts[Services].all
+    replaced = stopped_for_another(services)
+    for service in filter(_is_down, services):
+        if service.state in NO_ANSWER or service in replaced:
+            continue
+        remedy = setup.up
+        if setup.backend != "compose" and service.state != "missing":
+            logs = setup.logs(service.name.partition(".")[0])
+            remedy = remedy.worded(f"check the log with `{logs}`, then start the service with")
+        what = f"service {service.name} on {service.host}: {service.state}"
+        # Not the host alone as its subject: one service explains nothing about the host's others.
+        yield Finding(what, remedy, f"{service.name}@{service.host}", service.host, _affected(facts, service))
+
+
+@entry(Area.SERVICES, Run, no_alert="It follows a change by hand.", blocks=False)
+def service_edited(facts: Facts) -> Iterator[Finding]:
+    """A service was started with a file that differs from the deployed one."""
+    remedy = facts.setup.up.worded(
+        "add any change worth keeping to the inventory;", " then restores and restarts it"
+    )
+    for host, name, paths in facts[EditedFiles].all:
+        what = f"service {name} on {host} was started with an edited {', '.join(paths)}"
+        yield Finding(what, remedy, f"{name}@{host}", host)

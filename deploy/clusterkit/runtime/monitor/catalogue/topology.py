@@ -1,0 +1,175 @@
+"""Queues, exchanges, bindings and policies that differ from the inventory, and the messages they hold up."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE, due_queue
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.observations import (
+    Queues,
+)
+from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues.health import list_names
+from clusterkit.runtime.remedies import Manual, Run
+from clusterkit.runtime.util.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime.monitor.catalogue.model import Facts
+    from clusterkit.runtime.remedies import Remedy
+
+_BY_HAND: Final = "It follows a change by hand."
+_OF_INVENTORY: Final = "It follows a change of the inventory."
+
+
+@dataclass(frozen=True)
+class Topology:
+    """How the broker's definitions differ from those of the inventory."""
+
+    missing: tuple[str, ...] = ()
+    """Such as "exchange celery". The task queues are not included."""
+    different: tuple[str, ...] = ()
+    """The names of policies."""
+    without_revokes: tuple[str, ...] = ()
+    """The worker nodes whose control queue has lost its binding for revokes."""
+    bypassed: tuple[str, ...] = ()
+    """The queues that are bound directly to the exchange of delayed tasks."""
+    unlisted: tuple[str, ...] = ()
+    """The queues that are neither the inventory's, the app's own, nor internal."""
+    deleted: tuple[str, ...] = ()
+    """The deleted queues that due tasks are still routed to."""
+
+
+@dataclass(frozen=True)
+class HeldMessages:
+    """Queue -> the number of dead letters or due tasks that have not been able to leave it for 6 s."""
+
+    by_queue: dict[str, int]
+
+
+@entry(Area.QUEUES, Run, explains=("dead-letters-blocked", "node-differs"), no_alert=_BY_HAND)
+def queue_missing(facts: Facts) -> Iterator[Finding]:
+    """A queue of the inventory does not exist."""
+    queues = facts[Queues].by_name
+    for name in facts.setup.queues:
+        if name not in queues:
+            what = f"queue {name} is not declared"
+            yield Finding(what, facts.setup.up, name, affects=(due_queue(name),))
+
+
+@entry(Area.QUEUES, Run, explains=("dead-letters-blocked",), no_alert=_BY_HAND)
+def topology_missing(facts: Facts) -> Iterator[Finding]:
+    """An exchange, a binding or one of clusterkit's own queues does not exist."""
+    if missing := facts[Topology].missing:
+        affects = () if DEAD_LETTERS in facts[Queues].by_name else ALL
+        yield Finding(f"{health.subject(missing)} not declared", facts.setup.up, "brokers", affects=affects)
+
+
+@entry(Area.QUEUES, Run, no_alert=_BY_HAND)
+def policy_differs(facts: Facts) -> Iterator[Finding]:
+    """A queue's policy is missing, or differs from the inventory."""
+    if names := facts[Topology].different:
+        what = f"{health.subject(f'policy {name}' for name in names)} different from the inventory"
+        yield Finding(what, facts.setup.up, "brokers")
+
+
+@entry(Area.QUEUES, Run, Manual, no_alert=_BY_HAND, blocks=False)
+def revokes_unbound(facts: Facts) -> Iterator[Finding]:
+    """A worker node would run a task that a producer has revoked, as its control queue lost a binding."""
+    # `cluster up` restores only the bindings of the task queues. A restart also loads the missed revokes.
+    if nodes := facts[Topology].without_revokes:
+        what = f"revokes from producers do not reach {', '.join(nodes)}: the control queue has lost a binding"
+        services = sorted({f"worker-{node.partition('@')[0]}" for node in nodes})
+        yield Finding(what, facts.setup.restart(*services), nodes[0])
+
+
+@entry(Area.QUEUES, Manual, no_alert=_BY_HAND)
+def queue_not_quorum(facts: Facts) -> Iterator[Finding]:
+    """A task queue is not a quorum queue."""
+    setup, queues = facts.setup, facts[Queues].by_name
+    if setup.stock or facts.get(Topology) is None:  # a monitor does not know which type is wanted
+        return
+    for queue in (queues[name] for name in setup.queues if name in queues):
+        if queue.type != "quorum":
+            remove = setup.run("queue remove", queue.name, "--to", "NEW")
+            advice = Manual(f"rename it in the inventory, run `{setup.up}`, then `{remove}`")
+            yield Finding(
+                f"queue {queue.name} is a {queue.type} queue, not a quorum queue", advice, queue.name
+            )
+
+
+@entry(Area.QUEUES, Manual, no_alert=_OF_INVENTORY)
+def due_tasks_without_queue(facts: Facts) -> Iterator[Finding]:
+    """Delayed tasks are due, but their queue is outside the inventory, and missing or full."""
+    if strays := facts[HeldMessages].by_queue.get(OTHER_DUE):
+        what = f"a missing or full queue outside the inventory is holding up {counted(strays, 'due task')}"
+        advice = f"add the queue that the app sent them to, and run `{facts.setup.up}`"
+        yield Finding(what, Manual(advice), OTHER_DUE)
+
+
+@entry(Area.QUEUES, Manual, no_alert="The exporter does not count them.", is_symptom=True)
+def dead_letters_blocked(facts: Facts) -> Iterator[Finding]:
+    """Dead letters or due tasks cannot leave their queue."""
+    setup, queues = facts.setup, facts[Queues].by_name
+    advice = Manual(
+        f"run `{setup.up}` to declare missing queues, or `{setup.run('failed drop --dead')}` if the"
+        f" dead-letter queue is full; otherwise read `{setup.logs('rabbitmq', *setup.group('brokers'))}`"
+    )
+    for name in setup.queues:
+        if name not in queues and (due := health.due_tasks(queues, name)):
+            yield Finding(f"the missing queue {name} is holding up {counted(due, 'due task')}", advice, name)
+    for name, held in facts[HeldMessages].by_queue.items():
+        if name != OTHER_DUE:
+            yield Finding(f"{counted(held, 'dead letter')} cannot leave queue {name}", advice, name)
+
+
+@entry(Area.QUEUES, Manual, severity=Severity.REMARK)
+def delays_bypassed(facts: Facts) -> Iterator[Finding]:
+    """A stock or older worker has bound a queue so that it stops all delayed tasks if it fills up."""
+    if names := facts[Topology].bypassed:
+        what = (
+            f"if queue {list_names([*names])} fills up, the delayed tasks of all queues stop: a stock or"
+            " older worker has bound it to celery_delayed_delivery"
+        )
+        yield Finding(what, Manual(f"replace that worker, then run `{facts.setup.up}`"), names[0])
+
+
+def _of_unlisted(facts: Facts, *, with_messages: bool) -> Iterator[Finding]:
+    setup, queues, topology = facts.setup, facts[Queues].by_name, facts[Topology]
+
+    def removal(name: str) -> Run:
+        command = setup.run("queue remove", name, "--to", setup.default_queue)
+        return command.worded("run", " (TO is the queue that receives its messages)")
+
+    for queue in (queues[name] for name in topology.unlisted):
+        if queue.consumers or bool(queue.messages) != with_messages:
+            continue
+        contents = counted(queue.messages, "message") if queue.messages else "no messages"
+        remedy: Remedy = removal(queue.name)
+        if queue.type != "quorum" and not setup.stock:
+            remedy = Manual(
+                f"if the app uses it through kombu, add it to `app_queues`; if it has tasks, {remedy}"
+            )
+        what = f"queue {queue.name} is not in the inventory any more and holds {contents}"
+        yield Finding(what, remedy, queue.name)
+    is_stuck = any(queue.held for name, queue in queues.items() if name.startswith(DELAY_PREFIX))
+    for name in topology.deleted:
+        if name not in setup.queues and is_stuck == with_messages:
+            what = f"queue {name} was deleted, so delayed tasks that were sent to it cannot be delivered"
+            yield Finding(what, removal(name), name)
+
+
+@entry(Area.QUEUES, Run, Manual, no_alert=_OF_INVENTORY)
+def old_queue_holds_tasks(facts: Facts) -> Iterator[Finding]:
+    """Messages wait in or for a queue that has left the inventory."""
+    return _of_unlisted(facts, with_messages=True)
+
+
+@entry(Area.QUEUES, Run, Manual, severity=Severity.REMARK)
+def old_queue_remains(facts: Facts) -> Iterator[Finding]:
+    """An empty queue that has left the inventory, or the route of its delayed tasks, still exists."""
+    return _of_unlisted(facts, with_messages=False)
