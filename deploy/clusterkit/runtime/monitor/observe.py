@@ -12,6 +12,7 @@ from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, FullDisks
+from clusterkit.runtime.monitor.catalogue.model import Facts, Finding, Severity, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
     Expected,
@@ -101,6 +102,13 @@ def setup_of(names: Collection[str], started: Expected) -> Setup:
     # A queue needs no consumer if all its nodes may scale to zero.
     served = (name for name in names if {optional for queues, optional in nodes if name in queues} != {True})
     return Setup(queues=tuple(names), served_queues=tuple(served))
+
+
+def queue_problems(store: redis.Redis, names: Collection[str], queues: dict[str, Queue]) -> list[Finding]:
+    """Return the problems of the task queues ``names``, and of the queues for failures."""
+    reports, paused = Reports.of(counters.read(store)), Paused(tuple(pauses.read(store, names)))
+    facts = Facts(setup_of(names, expected(store)), Queues(queues), reports, paused)
+    return [finding for finding in flatten(diagnose(facts)) if finding.severity is Severity.PROBLEM]
 
 
 def of_cluster(
