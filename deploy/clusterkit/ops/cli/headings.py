@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 from typer.core import TyperGroup
 
 #: The commands of `clusterkit cluster` that also work without that word.
-SHORT: Final = ("up", "status", "logs", "repair")
+SHORT: Final = ("up", "status", "logs", "release", "rollback", "repair")
 
 
 class _Headed(TyperGroup):
@@ -36,7 +36,7 @@ class Root(_Headed):
     """The group of `clusterkit`."""
 
     headings: ClassVar[dict[str, str]] = {
-        "Get started": "init, check, up, status, logs, run, dev, submit, flower, cluster release",
+        "Get started": "init, check, up, status, logs, release, rollback, run, dev, submit, flower",
         "Operate": "cluster, repair, exec, task, failed, queue, schedule, alerts, worker, host, broker",
         "Credentials": "secrets, login, producer, tls",
         "Test clusters and tools": "lab, compose, drill, compare, bundle",

@@ -172,7 +172,7 @@ def up(
         typer.Option("--full", help="Run every step, even if nothing changed since the last run."),
     ] = False,
     unpin: Annotated[
-        bool, typer.Option("--unpin", help="Deploy the app's source, although a rollback chose a release.")
+        bool, typer.Option("--unpin", help="Deploy the app's source and settings, despite a rollback.")
     ] = False,
     allow_missing: AllowMissing = False,
     force: Force = False,
@@ -187,7 +187,7 @@ def up(
     """Deploy or update the cluster, then run a health check.
 
     Running the command again applies only what changed, and starts stopped services. Worker hosts switch as
-    in `cluster release`, a canary first. If nothing changed, the command finishes within seconds.
+    in `release`, a canary first. If nothing changed, the command finishes within seconds.
     The steps of the last deployment are in .cluster/NAME/ansible/deployment.log.
 
     \b
@@ -396,6 +396,8 @@ def restart(
 app.command()(up)
 app.command("status")(show_status)
 app.command()(logs)
+app.command()(release.release)
+app.command()(release.rollback)
 cluster_commands.command()(repair.repair)
 app.command()(repair.repair)
 cluster_commands.command()(release.release)
