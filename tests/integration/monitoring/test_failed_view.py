@@ -18,7 +18,6 @@ import pytest
 from celery import Celery
 from playwright.sync_api import Page
 
-from clusterkit.ops.config import alerts
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
@@ -29,6 +28,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.builtin import drill
+from clusterkit.runtime.monitor.catalogue.alerts import NEW_DEAD_LETTERS
 from clusterkit.runtime.monitor.flower.jobs import Job
 from clusterkit.runtime.monitor.history.queries import Kept
 from clusterkit.runtime.monitor.queues import messages
@@ -233,7 +233,7 @@ def test_keeps_an_unknown_task_on_a_retry_and_drops_it(page: Page, failing: Fail
             what="it is a dead letter",
             every=0.5,
         )
-        assert "no.such.task" in page.request.get(f"/{alerts.LINKS['ClusterkitDeadLetters']}").text()
+        assert "no.such.task" in page.request.get(f"/{NEW_DEAD_LETTERS.link}").text()
         page.get_by_role("button", name=verb).click()
         browser.confirm(page, verb)
         page.get_by_text(outcome).wait_for()

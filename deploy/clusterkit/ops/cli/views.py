@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.health.findings import Finding
     from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.health.preflight.report import Report
     from clusterkit.ops.health.probes import Probes
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.release.rollout import KnownRelease
     from clusterkit.ops.state.credentials.variable_changes import Secret
     from clusterkit.ops.state.records.drain_marks import DrainMark
+    from clusterkit.runtime.monitor.catalogue import Finding
 
 _UNKNOWN: Final = "unknown"
 #: A task of the example app, suggested after a deployment.

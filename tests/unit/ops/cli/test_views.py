@@ -14,7 +14,6 @@ from rich.console import Console
 from clusterkit.ops.cli import main, views
 from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.health import checks
-from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.health.status import Status
@@ -23,6 +22,8 @@ from clusterkit.ops.state.credentials.secrets import generate
 from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract.replies import Leaks, Sizing
+from clusterkit.runtime.monitor.catalogue import Finding
+from clusterkit.runtime.remedies import Manual
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -72,7 +73,7 @@ def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
         (),
         (),
         {},
-        (Finding("the disk [data] is full", "free up space"),),
+        (Finding("the disk [data] is full", Manual("free up space")),),
         drained=(mark,),
     )
     output = io.StringIO()

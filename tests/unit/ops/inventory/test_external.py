@@ -219,10 +219,11 @@ def test_status_counts_replicas_and_a_stopping_one_is_no_problem(inventory: Inve
 
 
 def test_status_reports_a_node_without_a_replica_unless_it_may_scale_to_zero(inventory: Inventory) -> None:
-    node, queue = judged(mixed(inventory), {"web@stopping": []}).problems
+    (problem,) = judged(mixed(inventory), {"web@stopping": []}).problems
+    node, queue = problem.split("\n  - ")
     assert node.startswith("worker node web@*: has no replica")
     assert queue.startswith("queue io has no consumer")
-    assert all("clusterkit worker export web" in finding for finding in (node, queue))
+    assert "clusterkit worker export web" in node
     found = judged(mixed(inventory, ", scale_to_zero: true"), {}, waiting=3)
     assert found.problems == ()
     assert found.remarks[0].startswith("3 tasks wait in queue io, whose nodes are scaled to zero")

@@ -188,7 +188,7 @@ def test_old_ca_and_passwords_stay_until_the_rotation_is_finished(
         waiting = rotate.rotate(cluster, QUIET, ca=ca)
         assert (waiting.step, producers()) == ("trust", ["producer", "producer~2"])
     assert waiting.ca.startswith(old.ca)
-    assert "rotation of the CA is unfinished" in str(*rotation.remarks(cluster, None))
+    assert list(rotation.observe(cluster, None).unfinished) == ["the CA"]
     monkeypatch.setattr(session, "monitor", lambda _: None)
     monkeypatch.setattr(rotation, "outdated", lambda *_: ["producer client on h9"])
     with pytest.raises(PreflightError, match="producer client on h9"):
@@ -196,7 +196,7 @@ def test_old_ca_and_passwords_stay_until_the_rotation_is_finished(
     assert pki.stored(cluster).ca == waiting.ca
     assert old.ca not in rotate.rotate(cluster, QUIET, finish=True, revoke=True).ca
     assert producers() == ["producer~2"]
-    assert not rotation.remarks(cluster, None)
+    assert not rotation.observe(cluster, None).unfinished
 
 
 def test_ca_rotation_trusts_both_cas_while_it_reissues_certificates(cluster: Cluster, handed: Handed) -> None:
