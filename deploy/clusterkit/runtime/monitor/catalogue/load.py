@@ -1,0 +1,82 @@
+"""Queues whose tasks wait too long. These are remarks: a backlog loses no task, and blocks no command."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Self
+from urllib.parse import quote
+
+from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.queues import backlog
+from clusterkit.runtime.remedies import Heals, Manual
+from clusterkit.runtime.util.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+#: The most task names in a sentence.
+_NAMED: Final = 3
+
+
+@dataclass(frozen=True)
+class Backlogs:
+    """The last minute of each queue that has ready messages."""
+
+    by_queue: dict[str, backlog.Backlog]
+
+    @classmethod
+    def read(cls, query: Callable[[str], Any], vhost: str) -> Self | None:
+        """Return the fact, or None if ``query`` gets no list from RabbitMQ's HTTP API."""
+        items = query(f"queues/{quote(vhost, safe='')}?{backlog.SAMPLES}&columns={backlog.COLUMNS}")
+        if not isinstance(items, list):
+            return None
+        backlogs = {item["name"]: backlog.Backlog.from_api(item) for item in items}
+        return cls({name: samples for name, samples in backlogs.items() if samples.waiting})
+
+
+@entry(
+    Area.QUEUES,
+    Manual,
+    severity=Severity.REMARK,
+    alerts=(
+        Alert(
+            "ClusterkitQueueFallingBehind",
+            "ticket",
+            "15m",
+            "queue {{ $labels.subject }} is falling behind",
+            "Its tasks wait for over a minute, and the backlog does not shrink. The status names the task.",
+        ),
+    ),
+)
+def queue_falling_behind(facts: Facts) -> Iterator[Finding]:
+    """A queue's tasks wait for over a minute, and its backlog does not shrink."""
+    for name, late, details in _late_queues(facts, is_shrinking=False):
+        advice = "add slots, give that task a queue of its own, or send fewer tasks"
+        remedy = Manual(advice, "docs/howto/queues.md")
+        if late.stuck:
+            running = facts.setup.run("task list")
+            remedy = Manual(f"find the running tasks with `{running}`", "docs/howto/operate.md")
+        yield Finding(f"queue {name} is falling behind{details}", remedy, name)
+
+
+@entry(Area.QUEUES, Heals, severity=Severity.REMARK, no_alert="The backlog is shrinking.")
+def queue_catching_up(facts: Facts) -> Iterator[Finding]:
+    """A queue's backlog is shrinking, but its tasks still wait for over a minute."""
+    for name, _, details in _late_queues(facts, is_shrinking=True):
+        yield Finding(f"queue {name} is late, but catching up{details}", Heals("wait, or add slots"), name)
+
+
+def _late_queues(facts: Facts, *, is_shrinking: bool) -> Iterator[tuple[str, backlog.Lateness, str]]:
+    reports = facts[Reports].by_node.values()
+    for name, samples in facts[Backlogs].by_queue.items():
+        late = None if name in facts[Paused].queues else backlog.lateness(name, samples, reports)
+        if not late or is_shrinking != (samples.trend == "shrinking" and not late.stuck):
+            continue
+        tasks = ", ".join([*backlog.occupants(name, reports)][:_NAMED])
+        delay = f"a new one would wait {duration(round(late.wait or 0))}"
+        if late.stuck:
+            delay = f"none has finished for {duration(late.stuck)}"
+        details = f": {counted(samples.waiting, 'task waits', 'tasks wait')}, and {delay}"
+        yield name, late, f"{details}. Its slots run {tasks}" if tasks else details
