@@ -11,18 +11,18 @@ import re
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain, filterfalse, product
+from itertools import chain, filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
-from clusterkit.ops.build import plain_folder, project, python_version
+from clusterkit.ops.build import plain_folder, project
 from clusterkit.ops.build.declared.services import Project
-from clusterkit.ops.init import django, installs, sources
+from clusterkit.ops.init import django, installs, pythons, sources
 from clusterkit.ops.init.translate import Translation
 from clusterkit.ops.inventory.model.app import checked_source, locations
-from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
+from clusterkit.ops.inventory.model.fields import AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.rules import every
@@ -54,16 +54,6 @@ _PRIORITIES: Final = re.compile(r"(celery_|task_)+default_priority|priority_step
 _AMQP_PRIORITIES: Final = re.compile(r"(celery_|task_)+queue_max_priority", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"://|host|server", re.IGNORECASE)
 _SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
-#: An image such as `python:3.13-slim` or `uv:python3.13-trixie`, or a build argument for its tag.
-_DOCKERFILE: Final = r"^(?:FROM .*\bpython:?|ARG +PYTHON_VER\w*=\W?)(3\.\d+)"
-#: Files that name a Python version, and that a release does not read.
-_PYTHON_FILES: Final = {
-    ".tool-versions": r"^python +(3\.\d+)",
-    "runtime.txt": r"^python-(3\.\d+)",
-    "Pipfile": r"^python_version *= *.(3\.\d+)",
-    "Dockerfile": _DOCKERFILE,
-    "Dockerfile?*": _DOCKERFILE,
-}
 
 Modules = dict[Path, ast.Module]
 
@@ -157,7 +147,11 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
         for queue in _strings([value])
     )
     images = [each for each in (production.worker, worker) if each and each.image.python]
-    python = _supported(images[0].image.python, images[0].image_place) if images else _python(folder, root)
+    python = (
+        pythons.supported(images[0].image.python, images[0].image_place)
+        if images
+        else pythons.find(folder, root)
+    )
     own_files = [path for path in files if path.is_relative_to(folder)]
     installs.add(declared, folder)
     installs.add(production, folder)
@@ -296,7 +290,7 @@ def of_package(root: Path, app: str, package: str) -> Detected:
         raise BadInputError(f"--package {package} is not a package name with a version", next_step=example)
     if not app:
         raise BadInputError("--package needs --app, the name that you use with celery -A", next_step=example)
-    return Detected(*_named_app(app, [], root), (), (), *_python(root, root))
+    return Detected(*_named_app(app, [], root), (), (), *pythons.find(root, root))
 
 
 def _is_skipped(file: Path, root: Path) -> bool:
@@ -347,11 +341,11 @@ def _only_app(modules: Modules, root: Path, unread: list[str], result: Translati
         (((path, variable), (app, folder)),) = found.items()
         unlisted = _unlisted_tasks(modules, path)
         tasks = [_module_name(file, folder, imported) for file in unlisted if file.is_relative_to(folder)]
-        if len(tasks) == len(unlisted) == 1 and variable in _imported_names(modules[unlisted[0]].body):
+        if len(tasks) == len(unlisted) == 1 and (alias := _imported_as(modules[unlisted[0]], variable)):
             result.taken.append(
                 f"{unlisted[0].relative_to(root)}: `celery_app`, because it defines the tasks"
             )
-            return f"{tasks[0]}:{variable}", folder
+            return f"{tasks[0]}:{alias}", folder
         if tasks:
             result.omitted.append(
                 f"the tasks in {', '.join(tasks)}, unless {app} imports them; if it does not, set"
@@ -380,6 +374,12 @@ def _unlisted_tasks(modules: Modules, app: Path) -> list[Path]:
     imported = {part for name in _imported_names(ast.walk(modules[app])) for part in name.split(".")}
     is_loaded = any(path == app or imported & {path.stem, path.parent.name} - {*app.parts} for path in files)
     return [] if is_loaded else files
+
+
+def _imported_as(module: ast.Module, name: str) -> str:
+    """Return the variable in which ``module`` has imported ``name`` from another module, or ""."""
+    aliases = (alias for node in module.body if isinstance(node, ast.ImportFrom) for alias in node.names)
+    return next((alias.asname or name for alias in aliases if alias.name == name), "")
 
 
 def _imported_names(nodes: Iterable[ast.AST]) -> set[str]:
@@ -451,11 +451,13 @@ def _project_of(file: Path, root: Path, imported: Collection[str]) -> Path:
 def _module_name(file: Path, folder: Path, imported: set[str]) -> str:
     """Return the dotted module name of ``file`` in the project ``folder``.
 
-    The top-level directory is omitted if it is not a package (such as `src`) or contains Django's manage.py.
+    The top-level directory is omitted if it is not a package (such as `src`), or is a Django project's own
+    directory, with manage.py. A package that the code imports may have such a module too.
     """
     first, *rest = file.relative_to(folder).with_suffix("").parts
     is_package = first in imported or (folder / first / "__init__.py").exists()
-    is_root = (folder / first / "manage.py").exists() or not is_package
+    is_imported = first in imported and not (folder / first / first).is_dir()
+    is_root = ((folder / first / "manage.py").exists() and not is_imported) or not is_package
     return ".".join(rest if rest and is_root else [first, *rest]).removesuffix(".__init__")
 
 
@@ -503,30 +505,3 @@ def _valid(queues: Iterable[str]) -> tuple[str, ...]:
         with suppress(ValueError):
             names.add(queue_name(queue))
     return tuple(sorted(names))
-
-
-def _python(folder: Path, root: Path) -> tuple[str, str]:
-    if specifier := python_version.of_version_file(folder):
-        version, note = _supported(named := specifier.strip("=.*"), ".python-version")
-        return "" if version == named else version, note
-    for (names, pattern), place in product(_PYTHON_FILES.items(), (folder, root)):
-        found = {
-            match[1]: file.name
-            for file in sorted(filter(Path.is_file, place.glob(names)), reverse=True)
-            if (match := re.search(pattern, file.read_text(errors="replace"), re.MULTILINE))
-        }
-        if len(found) > 1:
-            return "", f"not set, because {' and '.join(sorted(found.values()))} name different versions"
-        for version, name in found.items():
-            return _supported(version, name)
-    if required := plain_folder.pyproject(folder).get("project", {}).get("requires-python"):
-        return "", f"{required}, from pyproject.toml"
-    return "", "each host's own"
-
-
-def _supported(version: str, place: str) -> tuple[str, str]:
-    if version in PYTHONS:
-        return version, f"{version}, from {place}"
-    # The closest version is the most likely to have wheels for the app's pins.
-    closest = min(PYTHONS, key=lambda other: abs(int(other[2:]) - int(version[2:])))
-    return closest, f"{closest}, because {version} from {place} is not supported"

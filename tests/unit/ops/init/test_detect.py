@@ -17,6 +17,14 @@ PICKLE = "CELERY_TASK_SERIALIZER = 'pickle'"
 TASK = "from shop.core import app\n@app.task(bind=True)\ndef send(): ..."
 LAYOUTS = {
     "tasks that the app does not list": ({"shop/core.py": APP, "shop/mail.py": TASK}, "shop.mail:app"),
+    "tasks that rename the app": (
+        {"shop/core.py": APP, "shop/mail.py": TASK.replace("import app", "import app as jobs")},
+        "shop.mail:jobs",
+    ),
+    "manage.py inside the package": (
+        {"shop/manage.py": "", "shop/celery.py": f"from shop.models import x\n{APP}"},
+        "shop.celery:app",
+    ),
     "listed tasks": (
         {"shop/core.py": "app = Celery(include=['shop.mail'])", "shop/mail.py": TASK},
         "shop.core:app",
