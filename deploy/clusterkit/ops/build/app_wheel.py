@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 
 from clusterkit.ops.build import dependencies, package_folder, plain_folder, project, repository, requirements
 from clusterkit.ops.build.private_files import Selection
-from clusterkit.ops.build.tools import run
+from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS
@@ -107,7 +107,7 @@ def make(  # noqa: PLR0913
         lists += (folder / "pyproject.toml",)  # for its sources and indexes
     selection.check(folder)
     if is_package:
-        wheel = build(folder, target / "wheel", python(folder), selection)
+        wheel = _build_package(folder, target / "wheel", python(folder), selection)
         remarks = package_folder.add(wheel, folder, name, selection.private(folder))
     else:
         _check_extras(source.extras, files)
@@ -121,6 +121,22 @@ def make(  # noqa: PLR0913
     _check_passwords(wheel)
     groups = dependencies.spelled(groups, folder, lock)
     return App(wheel, source.extras, folder, lists, lock, remarks, source.requirements, groups, selection)
+
+
+def _build_package(folder: Path, target: Path, python: str, selection: Selection) -> Path:
+    try:
+        return build(folder, target, python, selection)
+    except ToolError as error:
+        next_step = "fix the error; the build gets your shell's variables"
+        # A folder that is not built cannot take its dependencies from a setup.py.
+        settings = plain_folder.pyproject(folder)
+        is_listed = "dependencies" in settings.get("project", {}) or "poetry" in settings.get("tool", {})
+        if is_listed or (folder / "requirements.txt").exists():
+            next_step += (
+                ". If the app runs without being installed, skip the build with `package = false` under"
+                " [tool.uv] in pyproject.toml"
+            )
+        raise ReleaseError(str(error), next_step=next_step) from None
 
 
 def _lines(file: Path) -> list[str]:

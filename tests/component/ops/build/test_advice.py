@@ -426,6 +426,12 @@ CASES = [
     ),
     missing_case("pipenv", "dependency_groups", {"Pipfile": PIPFILE}, prepare=without_requirements),
     Case(
+        "_build_package",
+        "package",
+        files={"pyproject.toml": PACKAGE % ["celery"]},  # without the module that the backend expects
+        run=built,
+    ),
+    Case(
         "advice",
         "include_ignored",
         "import rates",
