@@ -31,6 +31,9 @@ class Receivers:
         self.slack: list[dict[str, Any]] = []
         self.pagerduty: list[dict[str, Any]] = []
         self.mails: list[Message] = []
+        self.answers_mail = threading.Event()
+        """While this is cleared, the mail server does not answer the end of a message."""
+        self.answers_mail.set()
         self.heartbeats: list[str] = []
         """The address of the caller of each heartbeat."""
         self.certificate, key = folder / "mail.pem", folder / "mail.key"
@@ -79,6 +82,7 @@ class Receivers:
         return [message for message in messages if text in message["title"]]
 
     def close(self) -> None:
+        self.answers_mail.set()
         """Stop the servers."""
         for server in self._servers:
             server.shutdown()
@@ -154,5 +158,6 @@ class _Mail(socketserver.BaseRequestHandler):
                 elif verb == b"DATA":
                     connection.sendall(b"354 Go ahead\r\n")
                     data = b"".join(iter(lambda: lines.readline() or b".\r\n", b".\r\n"))
+                    receivers.answers_mail.wait()
                     receivers.mails.append(email.message_from_bytes(data, policy=email.policy.default))
                 connection.sendall(f"{reply}\r\n".encode())

@@ -41,4 +41,10 @@ def setup_of(cluster: Cluster) -> Setup:
         unknown_task_timeout=cluster.unknown_task_timeout,
         ignored_start_errors=tuple(cluster.ignored_start_errors),
         receivers=dict(cluster.alerts.called),
+        without_resolved=tuple(
+            receiver["type"]
+            for receiver in cluster.alerts.receivers.values()
+            if not receiver.get("send_resolved", True)
+        ),
+        unrouted=cluster.alerts.unrouted,
     )

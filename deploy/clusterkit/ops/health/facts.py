@@ -27,7 +27,6 @@ from clusterkit.runtime.configuration import configure, join, set_publish_deadli
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
@@ -48,6 +47,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.preflight.report import Check
     from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
     from clusterkit.ops.remote.management import Broker, Node, Queue
+    from clusterkit.runtime.monitor.catalogue.flushes import Flush
     from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck
 
 Response = dict[str, Any]
@@ -110,13 +110,14 @@ class Facts:
     members_down: dict[str, list[str]] = field(default_factory=dict)
     """Running broker node -> the quorum queues whose member on it is down."""
     blocked: dict[str, int] = field(default_factory=dict)
-    """Queue -> the number of dead letters that cannot leave it."""
+    """Queue -> the number of dead letters or delayed tasks that cannot leave it."""
     unchecked: ClusterUnreachableError | None = None
     """Why ``members_down`` and ``blocked`` are unknown, although the broker listed its queues."""
     broker_checks: tuple[Check, ...] = ()
     store_checks: tuple[Check, ...] = ()
     """Those of the preflight's checks whose result can change while the cluster runs."""
     workers: Replies = field(default_factory=Replies)
+    flush: Flush | None = None
     write_error: str = ""
     """The result store's reply to a test write that it rejected."""
     store: Response = field(default_factory=dict)
@@ -342,27 +343,9 @@ def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doc
 def _recheck(broker: Broker, queues: dict[str, Queue]) -> Response:
     """Query the faults that count only if they last for 6 s, which is longer than the deadline."""
     try:
-        blocked = _blocked_dead_letters(broker, queues)
-        return {"blocked": blocked, "members_down": members_down(broker)}
+        return {"blocked": broker.held(queues.values()), "members_down": members_down(broker)}
     except ClusterUnreachableError as error:
         return {"unchecked": error}
-
-
-def _blocked_dead_letters(broker: Broker, queues: dict[str, Queue]) -> dict[str, int]:
-    """Return how many dead letters each queue cannot forward. Check twice, to ignore messages in transit.
-
-    The queues that delayed tasks normally pass through may have messages in transit both times.
-    """
-    suspects = {
-        name
-        for name, queue in queues.items()
-        if queue.held and (name == OTHER_DUE or not name.startswith(DELAY_PREFIX))
-    }
-    if not suspects:
-        return {}
-    time.sleep(STATS_DELAY)
-    again = broker.queues()
-    return {name: again[name].held for name in sorted(suspects & again.keys()) if again[name].held}
 
 
 def members_down(broker: Broker) -> dict[str, list[str]]:
@@ -422,7 +405,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             return found | {"schedule": entries}
     except RedisError as error:
         raise ClusterUnreachableError(f"the result store did not answer: {error}") from error
-    return found | {"write_error": observe.write_test(store).error}
+    return found | {"write_error": observe.write_test(store).error, "flush": observe.flush(store)}
 
 
 def _query_all_workers(app: Celery, expected: int, brokers: Future[Any], queues: Future[Any]) -> Replies:

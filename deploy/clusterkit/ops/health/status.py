@@ -172,7 +172,7 @@ def _of_queues(facts: Facts) -> Iterator[object]:
 
 
 def _of_store(facts: Facts) -> tuple[object, ...]:
-    return WriteTest(facts.write_error), Paused(tuple(facts.paused)), Reports(facts.reports)
+    return WriteTest(facts.write_error), facts.flush, Paused(tuple(facts.paused)), Reports(facts.reports)
 
 
 def _settings(facts: Facts, *verdicts: Verdict) -> tuple[ServerSetting, ...]:

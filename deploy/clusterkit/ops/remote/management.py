@@ -17,11 +17,12 @@ from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import quorum_members
 from clusterkit.runtime.monitor.catalogue.brokers import ALARM_ADVICE
+from clusterkit.runtime.monitor.queues import forwarding
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 __all__ = ["STATS_DELAY", "ApiError", "Broker", "Node", "Queue"]
 
@@ -146,6 +147,10 @@ class Broker:
         return quorum_members.members_down(
             self.items(self.scoped("queues"), "name", "members", "online"), running, self._query, self.vhost
         )
+
+    def held(self, queues: Iterable[Queue]) -> dict[str, int]:
+        """Return how many dead letters or delayed tasks cannot leave each of ``queues``."""
+        return forwarding.stopped(queues, self._query, self.vhost)
 
     def log_length(self, queue: str) -> int | None:
         """Return the entries in a quorum queue's log since its last snapshot, or None if that is unknown."""

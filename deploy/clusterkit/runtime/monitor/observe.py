@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+import timeit
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from redis.exceptions import RedisError
 
@@ -11,6 +12,8 @@ from clusterkit.runtime.contract.store_keys import WRITE_TEST
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
+from clusterkit.runtime.monitor.catalogue.deployments import Deployer
+from clusterkit.runtime.monitor.catalogue.flushes import Flush
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, FullDisks
 from clusterkit.runtime.monitor.catalogue.model import Facts, Finding, Severity, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
@@ -25,7 +28,9 @@ from clusterkit.runtime.monitor.catalogue.observations import (
 )
 from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.tasks import MissedRuns, OverdueChords, Schedule
+from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
 from clusterkit.runtime.monitor.catalogue.workers import Hangs
+from clusterkit.runtime.monitor.queues import forwarding
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.quorum_members import members_down
@@ -33,7 +38,7 @@ from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
 from clusterkit.runtime.util.host_capacity import is_full
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     import redis
 
@@ -58,6 +63,9 @@ def of_store(store: redis.Redis) -> Iterator[object]:
     yield Hangs(hangs.read(store))
     yield missed_runs(store)
     yield overdue_chords(store)
+    deployer, lease = cast("list[bytes | None]", store.mget(counters.DEPLOYER, counters.DEPLOYER_LEASE))
+    if deployer is not None:
+        yield Deployer(readable(deployer.decode(errors="replace")), is_alive=lease is not None)
 
 
 def missed_runs(store: redis.Redis) -> MissedRuns:
@@ -85,6 +93,19 @@ def write_test(store: redis.Redis) -> WriteTest:
     except RedisError as error:
         return WriteTest(str(error))
     return WriteTest("")
+
+
+def flush(store: redis.Redis) -> Flush | None:
+    """Time a flush of ``store``, or return None if it rejects writes."""
+    try:
+        return Flush(_fastest(lambda: store.set(WRITE_TEST, "", px=1)) - _fastest(store.ping))
+    except RedisError:
+        return None
+
+
+def _fastest(request: Callable[[], object]) -> float:
+    """Return the seconds of the fastest of a few requests, which has waited least for other clients."""
+    return min(timeit.repeat(request, number=1, repeat=5))
 
 
 def expected(store: redis.Redis) -> Expected:
@@ -126,7 +147,7 @@ def of_cluster(
     except (ClusterkitError, *ERRORS):
         errors["brokers"] = "the broker does not answer"
     try:
-        facts += [*_for_monitors(store, names), write_test(writer) if writer else None]
+        facts += [*_for_monitors(store, names), *((write_test(writer), flush(writer)) if writer else ())]
     except (ClusterkitError, RedisError):
         errors["results"] = "the result store does not answer"
     return [*facts, Unreachable(errors)]
@@ -136,7 +157,8 @@ def _of_broker(broker: Broker) -> Iterator[object]:
     nodes, listed = tuple(map(Node.from_api, broker.nodes())), broker.queues()
     running = [node.name for node in nodes if node.running]
     yield Brokers(nodes)
-    yield Queues({item["name"]: Queue.from_api(item) for item in listed})
+    yield (queues := Queues({item["name"]: Queue.from_api(item) for item in listed}))
+    yield HeldMessages(forwarding.stopped(queues.by_name.values(), broker.query, broker.vhost))
     yield MembersDown(members_down(listed, running, broker.query, broker.vhost))
 
 

@@ -52,6 +52,7 @@ monitors: {hosts: {h1: , h2: }}
 FASTER = {
     r"(scrape_interval|scrape_timeout|evaluation_interval|for|repeat_interval): \w+": r"\1: 1s",
     r"group_interval: \w+": "group_interval: 1s",
+    r"\[1m:10s\]": "[3s:1s]",
     r"(?m)^route:$": "route:\n  group_wait: 1s",
 }
 FAULT = "test: no scheduler is running"
@@ -315,3 +316,17 @@ def test_a_receiver_that_refuses_is_reported_and_stops_the_heartbeat(
         "an alert did not reach the receiver slack in the last 3 minutes"
     ]
     eventually(lambda: alerts.HEARTBEAT not in monitor.firing(), what="the heartbeat ends")
+
+
+def test_a_mail_server_that_hangs_is_reported_and_stops_the_heartbeat(
+    start: Start, receivers: Receivers
+) -> None:
+    receivers.answers_mail.clear()
+    (monitor,) = start(receivers.settings())
+    port = str(monitor.cluster.ports.prometheus)
+    start_prometheus([monitor])
+    eventually(lambda: receivers.heartbeats, what="the heartbeat begins")
+    eventually(lambda: receivers.in_slack("do not reach the receiver mail"), what="Slack is told")
+    eventually(lambda: alerts.HEARTBEAT not in monitor.firing(), what="the heartbeat ends")
+    receivers.answers_mail.set()
+    eventually(lambda: not on_this_host(port, WAIT_TIMEOUT), what="the problem ends")

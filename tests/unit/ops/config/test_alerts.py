@@ -290,6 +290,14 @@ CASES = (
         {"receiver": "slack"},
         'alertmanager_notifications_failed_total{integration="slack"} 0 1x3 2x3 3x3 4x3 5x900',
     ),
+    *(
+        Case(alert, times, labels, f'clusterkit_problem{{id="{name}",subject="io"}} 1x39 stale')
+        for alert, name, times, labels in (
+            ("ClusterkitDelaysStopped", "delays-stopped", ("2m", "4m", "24m"), {}),
+            ("ClusterkitDeadLettersBlocked", "dead-letters-blocked", ("9m", "11m", "24m"), {"subject": "io"}),
+            ("ClusterkitDeploymentKilled", "deployment-killed", ("4m", "6m", "24m"), {}),
+        )
+    ),
     Case("ClusterkitMonitorMissing", ("9m", "11m", "21m"), {}, "alertmanager_cluster_members{} 1x39 2x900"),
     Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} 0x39 1x900'),
     Case("ClusterkitMetricsMissing", ("4m", "6m", "21m"), {}, f'up{{job="{JOB}"}} _x39 1x900'),

@@ -106,7 +106,7 @@ class Alerts(Model):
             raise ValueError("mail_user and mail_password must be set together")
         if unknown := sorted(self.only.keys() - self.types.keys()):
             raise ValueError(f"only names {unknown[0]!r}, but the receivers are {list(self.types)}")
-        if (self.heartbeat or self.only) and all(self.only.get(name) == "ticket" for name in self.types):
+        if (self.heartbeat or self.only) and (not self.types or "page" in self.unrouted):
             raise ValueError(
                 "no receiver takes the severity `page`, so nobody would hear of an outage: add one"
             )
@@ -118,6 +118,12 @@ class Alerts(Model):
         own = {"slack": self.slack, "webhook": self.webhook, "mail": self.mail_to}
         types = {name: "email" if name == "mail" else name for name, is_set in own.items() if is_set}
         return types | {name: settings["type"] for name, settings in self.receivers.items()}
+
+    @property
+    def unrouted(self) -> tuple[str, ...]:
+        """The severities that `only` keeps from every receiver."""
+        taken = {self.only.get(name) for name in self.types}
+        return tuple(sorted({"page", "ticket"} - taken)) if taken and None not in taken else ()
 
     @property
     def called(self) -> dict[str, str]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 Value = TypeVar("Value", int, str)
 _OF_TASK: Final = "name={{ $labels.task | urlquery }}"
 #: Fraction of `max_length` above which a queue is nearly full.
-_NEARLY_FULL: Final = 0.8
+NEARLY_FULL: Final = 0.8
 #: Seconds added to `time_limit` before a fully busy worker counts as stuck.
 _MARGIN: Final = 300
 #: Fraction of `maxmemory` above which the result store is nearly full.
@@ -161,7 +161,7 @@ QUEUE_NEARLY_FULL: Final = Alert(
     "queue {{ $labels.queue }} is nearly full",
     "{{ $value | humanize }} tasks are waiting. At max_length, producers get errors.",
     lambda setup: " or ".join(
-        f'clusterkit_queue_messages_ready{{queue=~"{queues}"}} > {_NEARLY_FULL * length:.0f}'
+        f'clusterkit_queue_messages_ready{{queue=~"{queues}"}} > {NEARLY_FULL * length:.0f}'
         for length, queues in group_by_value((length, name) for name, length in setup.max_lengths.items())
     ),
     link="queues",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.hosts import node_of, stopped_for_another
-from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import ALL, Alert, Area, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     RETIRING,
     Deployments,
@@ -53,7 +53,7 @@ def app_refused(facts: Facts) -> Iterator[Finding]:
         yield Finding(what, advice, "app", affects=_app_subjects(facts))
 
 
-@entry(Area.DEPLOYMENT, Run, explains=("handover-unfinished",), no_alert=_REPORTED)
+@entry(Area.DEPLOYMENT, Run, explains=("handover-unfinished", "deployment-killed"), no_alert=_REPORTED)
 def release_unfinished(facts: Facts) -> Iterator[Finding]:
     """A release or a rollback stopped before it reached all worker hosts."""
     setup, deployments = facts.setup, facts[Deployments]
@@ -65,7 +65,7 @@ def release_unfinished(facts: Facts) -> Iterator[Finding]:
         yield Finding(f"release {release.id} did not reach all worker hosts", remedy, release.id, affects=ALL)
 
 
-@entry(Area.DEPLOYMENT, Run, explains=("handover-unfinished",), no_alert=_REPORTED)
+@entry(Area.DEPLOYMENT, Run, explains=("handover-unfinished", "deployment-killed"), no_alert=_REPORTED)
 def deployment_unfinished(facts: Facts) -> Iterator[Finding]:
     """`cluster up` was interrupted, or a step failed, after it had begun to change hosts."""
     deployments = facts[Deployments]
@@ -75,6 +75,32 @@ def deployment_unfinished(facts: Facts) -> Iterator[Finding]:
             " so some services may have their old settings"
         )
         yield Finding(what, facts.setup.up.worded(), "deployment", affects=ALL)
+
+
+@dataclass(frozen=True)
+class Deployer:
+    """The result store's record of ``who`` has begun a deployment, and whether it still renews its lease."""
+
+    who: str
+    is_alive: bool
+
+
+_KILLED: Final = Alert(
+    "ClusterkitDeploymentKilled",
+    "ticket",
+    "5m",
+    "a deployment was killed before it finished",
+    "Hosts may run different releases or settings.",
+)
+
+
+@entry(Area.DEPLOYMENT, Run, alerts=(_KILLED,), blocks=False)
+def deployment_killed(facts: Facts) -> Iterator[Finding]:
+    """A deployment has stopped without a result, for example together with its CI job."""
+    deployer, deployments = facts[Deployer], facts.get(Deployments)
+    if not deployer.is_alive and not (deployments and deployments.is_locked):
+        what = f"the deployment by {deployer.who} was killed or cut off before it finished"
+        yield Finding(what, facts.setup.up.worded(), "deployment")
 
 
 @entry(Area.DEPLOYMENT, Run, no_alert=_REPORTED)

@@ -183,10 +183,24 @@ def _failed_notifications(setup: Setup) -> str:
     # Before 0.27, Alertmanager counts failures only by a receiver's type.
     by_type = alerts.group_by_value((kind, name) for name, kind in setup.receivers.items() if setup.monitor)
     return " or ".join(
-        f'label_replace(sum(increase(alertmanager_notifications_failed_total{{integration="{kind}"}}[3m]))'
-        f' > 0, "receiver", "{names.replace("|", " or ")}", "", "")'
+        f'label_replace({_failing(kind, setup)}, "receiver", "{names.replace("|", " or ")}", "", "")'
         for kind, names in by_type
     )
+
+
+def _failing(kind: str, setup: Setup) -> str:
+    """Return PromQL that matches if a notification of the type ``kind`` fails or hangs."""
+    begun, failed, requests, refused = (
+        f'alertmanager_notification{name}_total{{integration="{kind}"}}'
+        for name in ("s", "s_failed", "_requests", "_requests_failed")
+    )
+    fails = f"sum(increase({failed}[3m])) > 0"
+    # HTTP requests have a deadline, but a mail server can keep a notification from ever ending. One that
+    # is dropped because of `send_resolved` looks the same.
+    if kind != "email" or kind in setup.without_resolved:
+        return fails
+    unfinished = f"sum({begun}) - sum({failed}) - sum({requests}) + sum({refused})"
+    return f"{fails} or min_over_time(({unfinished})[1m:10s]) > 0"
 
 
 # A failure recurs every `group_interval`. This alert then fails too, until the receiver works again.
@@ -207,6 +221,14 @@ def receiver_fails(facts: Facts) -> Iterator[Finding]:
     advice = Manual(f"find the reason with `{facts.setup.run('alerts test')}`")
     for name in facts[Receivers].failing:
         yield Finding(f"an alert did not reach the receiver {name} in the last 3 minutes", advice, name)
+
+
+@entry(Area.MONITORING, Edit, severity=Severity.REMARK)
+def severity_unrouted(facts: Facts) -> Iterator[Finding]:
+    """No receiver takes the alerts of a severity."""
+    for severity in facts.setup.unrouted:
+        advice = Edit("remove a receiver from `alerts.only`, or add one for that severity", "alerts.only")
+        yield Finding(f"alerts of the severity `{severity}` reach no receiver", advice, severity)
 
 
 @entry(Area.MONITORING, Manual, severity=Severity.REMARK)

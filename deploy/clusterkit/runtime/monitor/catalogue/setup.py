@@ -53,6 +53,10 @@ class Setup:
     ignored_start_errors: tuple[str, ...] = ()
     receivers: dict[str, str] = field(default_factory=dict)
     """Receiver of alerts -> its type in Alertmanager."""
+    without_resolved: tuple[str, ...] = ()
+    """The types of the receivers that have turned `send_resolved` off."""
+    unrouted: tuple[str, ...] = ()
+    """The severities of alerts that none of the receivers takes."""
     monitor: str = ""
     job: str = ""
     """For generating alerts: the host of their Prometheus ("" for the user's own), and its scrape job."""

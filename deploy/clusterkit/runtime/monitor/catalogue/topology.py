@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
-from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue import alerts
+from clusterkit.runtime.monitor.catalogue.model import ALL, Alert, Area, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Queues,
 )
@@ -46,7 +48,7 @@ class Topology:
 
 @dataclass(frozen=True)
 class HeldMessages:
-    """Queue -> the number of dead letters or due tasks that have not been able to leave it for 6 s."""
+    """Queue -> the number of dead letters or due tasks that cannot leave it (`forwarding.stopped`)."""
 
     by_queue: dict[str, int]
 
@@ -61,7 +63,7 @@ def queue_missing(facts: Facts) -> Iterator[Finding]:
             yield Finding(what, facts.setup.up, name, affects=(due_queue(name),))
 
 
-@entry(Area.QUEUES, Run, explains=("dead-letters-blocked",), no_alert=_BY_HAND)
+@entry(Area.QUEUES, Run, explains=("dead-letters-blocked", "delays-stopped"), no_alert=_BY_HAND)
 def topology_missing(facts: Facts) -> Iterator[Finding]:
     """An exchange, a binding or one of clusterkit's own queues does not exist."""
     if missing := facts[Topology].missing:
@@ -111,7 +113,42 @@ def due_tasks_without_queue(facts: Facts) -> Iterator[Finding]:
         yield Finding(what, Manual(advice), OTHER_DUE)
 
 
-@entry(Area.QUEUES, Manual, no_alert="The exporter does not count them.", is_symptom=True)
+_DEAD_LETTERS_BLOCKED: Final = Alert(
+    "ClusterkitDeadLettersBlocked",
+    "ticket",
+    "10m",
+    "messages cannot leave queue {{ $labels.subject }}",
+    "Its dead letters or due tasks are kept, but their target is full or missing.",
+)
+_DELAYS_STOPPED: Final = Alert(
+    "ClusterkitDelaysStopped",
+    "page",
+    "3m",
+    "delayed tasks are not delivered",
+    "A delay queue has stopped forwarding, so countdowns and retries wait. No task is lost.",
+)
+
+
+@entry(Area.QUEUES, Run, Manual, alerts=(_DELAYS_STOPPED,), blocks=False)
+def delays_stopped(facts: Facts) -> Iterator[Finding]:
+    """A delay queue has stopped forwarding, although its target has room."""
+    queues = facts[Queues].by_name
+    with_room = {
+        due_queue(name)
+        for name, queue in queues.items()
+        if queue.messages < alerts.NEARLY_FULL * queue.settings.get("max-length", math.inf)
+    }
+    stopped = {
+        name: held
+        for name, held in facts[HeldMessages].by_queue.items()
+        if name in with_room or name.removeprefix(DELAY_PREFIX).isdigit()
+    }
+    if stopped:
+        what = f"{counted(sum(stopped.values()), 'delayed task')} cannot leave {list_names([*stopped])}"
+        yield Finding(what, facts.setup.restart_broker(when="to restart its forwarding, "), "brokers")
+
+
+@entry(Area.QUEUES, Manual, alerts=(_DEAD_LETTERS_BLOCKED,), is_symptom=True)
 def dead_letters_blocked(facts: Facts) -> Iterator[Finding]:
     """Dead letters or due tasks cannot leave their queue."""
     setup, queues = facts.setup, facts[Queues].by_name
@@ -123,7 +160,7 @@ def dead_letters_blocked(facts: Facts) -> Iterator[Finding]:
         if name not in queues and (due := health.due_tasks(queues, name)):
             yield Finding(f"the missing queue {name} is holding up {counted(due, 'due task')}", advice, name)
     for name, held in facts[HeldMessages].by_queue.items():
-        if name != OTHER_DUE:
+        if not name.startswith(DELAY_PREFIX):
             yield Finding(f"{counted(held, 'dead letter')} cannot leave queue {name}", advice, name)
 
 

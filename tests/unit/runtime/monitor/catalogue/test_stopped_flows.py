@@ -1,0 +1,99 @@
+"""Delayed tasks, results and alerts that do not get where they should."""
+
+import subprocess
+from dataclasses import replace
+
+import pytest
+import redis
+
+from clusterkit.ops.inventory.model import Alerts
+from clusterkit.runtime.contract.counters import Counts, Histogram, Report
+from clusterkit.runtime.monitor import observe
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.flushes import Flush
+from clusterkit.runtime.monitor.catalogue.load import Backlogs
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
+from clusterkit.runtime.monitor.catalogue.setup import Setup
+from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
+from clusterkit.runtime.monitor.queues import forwarding
+from clusterkit.runtime.monitor.queues.backlog import Backlog
+from clusterkit.runtime.monitor.queues.statistics import Queue
+from tests.support.servers import resultstore
+
+
+def ids(*facts):
+    return [finding.id for finding in diagnose(Facts(*facts))]
+
+
+@pytest.mark.parametrize(
+    ("name", "held", "is_stopped"),
+    [
+        ("celery_delayed_0", [3, 3, 5, 9, 9, 14, 20, 26], True),
+        ("celery_delayed_0", [3, 8, 2, 9, 9, 14, 20, 26], False),  # in transit
+        ("celery_delayed_0", [0, 0, 0, 0, 0, 0, 20, 26], False),  # a burst has just fallen due
+        ("celery_delayed_0", [20, 26], False),  # the broker has just started
+        ("cpu", [1, 1], True),
+        ("cpu", [0, 1], False),
+    ],
+)
+def test_only_held_messages_that_never_fall_are_evidence(name, held, is_stopped):
+    series = {
+        "": [count + 7 for count in held],
+        "_ready": [7] * len(held),
+        "_unacknowledged": [0] * len(held),
+    }
+    item = {
+        f"messages{kind}_details": {
+            "samples": [{"timestamp": at, "sample": n} for at, n in enumerate(counts)]
+        }
+        for kind, counts in series.items()
+    }
+    queue = Queue(name, "quorum", 7, 0, 0, held=held[-1])
+    assert forwarding.stopped([queue], lambda _: item, "/") == ({name: held[-1]} if is_stopped else {})
+
+
+@pytest.mark.parametrize(("ready", "expected"), [(0, ["delays-stopped"]), (10, ["queue-full"])])
+def test_due_tasks_of_a_full_queue_are_no_fault_of_the_broker(ready, expected):
+    queues = Queues({"cpu": Queue("cpu", "quorum", ready, 0, 1, settings={"max-length": 10})})
+    assert ids(Setup(queues=("cpu",)), queues, HeldMessages({"celery_delayed_due.cpu": 4})) == expected
+
+
+def late_queue(run_seconds):
+    counts = Counts(ran=Histogram(100 * run_seconds, [100]))
+    report = Report("prefork", "r", 2, 2, ("cpu",), final=False, tasks={"add": counts})
+    samples = Backlog(1, tuple(range(9_000, 9_120, 10)), tuple(range(0, 1_200, 100)))
+    reports = Reports({"cpu@h1": replace(report, occupants={"cpu": {"add": 2}})})
+    return Backlogs({"cpu": samples}), reports, Paused(())
+
+
+@pytest.mark.parametrize(
+    ("flush", "run", "expected"),
+    [
+        (0.01, 0.07, "store-flushes-limit"),
+        (0.01, 2, "queue-falling-behind"),
+        (0.0003, 0.001, "queue-falling-behind"),
+    ],
+)
+def test_flushes_are_the_cause_only_of_short_tasks_on_a_slow_disk(flush, run, expected):
+    assert ids(Flush(flush), *late_queue(run)) == [expected]
+
+
+def test_measures_the_flush_of_a_real_store(tmp_path):
+    options = (
+        f"--port 0 --unixsocket {tmp_path}/s --appendonly yes --appendfsync always --enable-debug-command yes"
+    )
+    command = [resultstore.program(), *options.split()]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
+        try:
+            with redis.Redis(unix_socket_path=f"{tmp_path}/s") as store:
+                resultstore.wait_until("the store answers", store.ping)
+                store.execute_command("DEBUG", "AOF-FLUSH-SLEEP", 100_000)
+                assert ids(observe.flush(store), *late_queue(0.1)) == ["store-flushes-limit"]
+        finally:
+            server.kill()
+
+
+@pytest.mark.parametrize(("only", "expected"), [({}, []), ({"slack": "page"}, ["severity-unrouted"])])
+def test_names_a_severity_that_no_receiver_takes(only, expected):
+    settings = Alerts.model_validate({"slack": {"variable": "A"}, "only": only})
+    assert ids(Setup(unrouted=settings.unrouted)) == expected
