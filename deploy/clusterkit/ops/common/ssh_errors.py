@@ -7,12 +7,17 @@ from typing import Final
 
 from clusterkit.ops.common import host_keys
 
-#: Starts the explanation if the bastion has not been seen to work.
-BASTION: Final = "the bastion (ProxyJump or ProxyCommand)"
+_BASTION: Final = "the bastion (ProxyJump or ProxyCommand)"
 #: How OpenSSH names the peer of a connection that goes through a proxy command.
 _PROXIED: Final = "UNKNOWN port 65535"
+_REFUSED: Final = re.compile(r"open failed: ([^\r\n]+)")
 #: What SSH prints after any failure of its proxy command.
 _CONSEQUENCE: Final = re.compile(f"{_PROXIED}|exchange_identification|banner exchange|^Warning: ")
+
+
+def may_be_bastion(output: str) -> bool:
+    """Return whether SSH's ``output`` shows a connection through a bastion that was not seen to work."""
+    return _PROXIED in output and not _REFUSED.search(output) and not host_keys.explain(output)
 
 
 def explain(output: str) -> str:
@@ -25,9 +30,9 @@ def explain(output: str) -> str:
         )
     if _PROXIED not in output:
         return ""
-    if refused := re.search(r"open failed: ([^\r\n]+)", output):
+    if refused := _REFUSED.search(output):
         return f"the bastion cannot connect to this host: {refused[1]}"
     if causes := [line for line in output.splitlines() if line and not _CONSEQUENCE.search(line)]:
-        return f"{BASTION} failed: {causes[-1]}"
+        return f"{_BASTION} failed: {causes[-1]}"
     # A timeout does not tell which is silent, and a shared connection discards the proxy command's errors.
-    return f"{BASTION}, or this host behind it, is unreachable; try `ssh BASTION`"
+    return f"{_BASTION}, or this host behind it, is unreachable; try `ssh BASTION`"

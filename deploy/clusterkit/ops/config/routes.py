@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.runtime.contract.manifest import Manifest
+
+INSTEAD_OF_PRIORITY: Final = "use a separate queue and worker node for urgent tasks: docs/howto/queues.md"
 
 
 def derived(cluster: Cluster, manifest: Manifest, notify: Callable[[str], None]) -> Cluster:
@@ -67,5 +69,9 @@ def ignored_priorities(urgent: list[str], version: str) -> list[str]:
     """Return a warning if RabbitMQ ``version`` ignores priorities. ``urgent`` lists tasks with a priority."""
     if capabilities.of(version).priorities:
         return []
-    what = f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"
-    return [f"{what}; use a separate queue and worker node for urgent tasks: docs/howto/queues.md"]
+    return [f"{ignores_priority(urgent, version)}; {INSTEAD_OF_PRIORITY}"]
+
+
+def ignores_priority(urgent: list[str], version: str) -> str:
+    """Return the sentence that RabbitMQ ``version`` ignores the priority of the ``urgent`` tasks."""
+    return f"RabbitMQ {version} ignores the priority of these tasks: {', '.join(urgent)}"

@@ -23,11 +23,18 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.common import ssh_errors
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import operators
 from clusterkit.ops.config.network import gateways
-from clusterkit.ops.remote.tunnel import REMEDIES, Address, ForbiddenError, Tunnel, TunnelError, attach
+from clusterkit.ops.remote.tunnel import (
+    REMEDIES,
+    Address,
+    BastionError,
+    ForbiddenError,
+    Tunnel,
+    TunnelError,
+    attach,
+)
 from clusterkit.ops.state.sharing import host_ssh
 
 if TYPE_CHECKING:
@@ -214,7 +221,7 @@ def check(cluster: Cluster) -> None:
     network.refuse_forbidden(errors)
     if network.indirect:
         network.indirect |= {name for name, _ in network.gateways} - network.direct
-    elif errors and not network.direct and all(ssh_errors.BASTION in str(error) for error in errors.values()):
+    elif errors and not network.direct and all(isinstance(error, BastionError) for error in errors.values()):
         raise PreflightError(str(errors[probed[0]]), next_step=f"restore access to the bastion; see {_GUIDE}")
 
 

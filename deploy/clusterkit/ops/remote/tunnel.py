@@ -36,6 +36,10 @@ class TunnelError(ConnectionError):
     """SSH cannot log in to the host, or the host cannot reach the server."""
 
 
+class BastionError(TunnelError):
+    """The bastion has failed, or it is unknown whether it or the host behind it is silent."""
+
+
 class ForbiddenError(TunnelError):
     """The host's sshd forbids TCP forwarding."""
 
@@ -122,7 +126,8 @@ class Tunnel:
         cause = (
             ssh_errors.explain(output) or output.strip().rpartition("\n")[2] or "the connection was closed"
         )
-        return TunnelError(f"SSH to {self.host}: {cause}")
+        kind = BastionError if ssh_errors.may_be_bastion(output) else TunnelError
+        return kind(f"SSH to {self.host}: {cause}")
 
 
 def attach(client: socket.socket, forwarded: socket.socket) -> None:

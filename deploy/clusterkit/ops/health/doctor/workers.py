@@ -270,6 +270,6 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
 def priority_without_effect(facts: Facts) -> Iterator[Finding]:
     """Report tasks that set a priority which the cluster's RabbitMQ version ignores."""
     urgent = sorted(_attributes(facts, "priority"))
-    for line in routes.ignored_priorities(urgent, facts.version) if urgent else ():
-        what, _, fix = line.partition("; ")
-        yield Finding(what, seen=f"RabbitMQ {facts.version}", remedy=Manual(fix))
+    if urgent and not capabilities.of(facts.version).priorities:
+        what = routes.ignores_priority(urgent, facts.version)
+        yield Finding(what, Manual(routes.INSTEAD_OF_PRIORITY), seen=f"RabbitMQ {facts.version}")
