@@ -31,6 +31,7 @@ from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.runtime import errors as runtime_errors
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.catalogue.model import ENTRIES, Entry
 from clusterkit.runtime.monitor.metrics import METRICS
 from clusterkit.runtime.release.checks import rules
 from tests.tools import settingstable
@@ -167,7 +168,29 @@ def _exit_codes() -> str:
 
 
 _DOCTOR = """\
-# Doctor rules
+# Problems and doctor rules
+
+## Problems
+
+[`clusterkit status`](../howto/operate.md#health-checks) reports these problems and remarks. Flower and the
+metric `clusterkit_problem` have those that show in the broker or the result store. A remark leaves the
+cluster healthy. A symptom is listed under its cause, or else with `cause unknown` and the log to read.
+
+In `status --json`, each item of `findings` has an `id`, a `subject`, its `symptoms` and a `remedy`. The first
+item is the one to act on. The remedy's `kind` is one of these:
+
+| kind | meaning |
+| --- | --- |
+| `run`, `repair` | Run its `arguments` unchanged. A repair chooses whose data wins. |
+| `heals` | The cluster recovers without a command. |
+| `edit` | Change the inventory's `key`, and deploy. |
+| `manual` | Follow its `advice`. |
+
+| id | severity | condition | remedy | explains | alerts |
+| --- | --- | --- | --- | --- | --- |
+{problems}
+
+## Doctor rules
 
 [`clusterkit cluster doctor`](../howto/operate.md#check-for-risks) runs these rules to find risks.
 The severity `danger` means that tasks or results can be lost, or that a task can never finish. `warning`
@@ -181,11 +204,26 @@ Settings such as `stop_timeout` are [inventory keys](inventory.md).
 """
 
 
+def _problem(entry: Entry) -> str:
+    names = dict.fromkeys(alert.name for alert in entry.alerts)
+    links = (f"[{name.removeprefix('Clusterkit')}](../howto/alerts.md#{name.lower()})" for name in names)
+    cells = (
+        f"`{entry.id}`",
+        entry.severity if entry.condition else "alert only",
+        _one_line(entry.summary),
+        ", ".join(kind.__name__.lower() for kind in entry.remedies),
+        ", ".join(f"`{name}`" for name in entry.explains),
+        ", ".join(links) or f"None. {entry.no_alert}".strip(),
+    )
+    return f"| {' | '.join(cells)} |"
+
+
 def _doctor() -> str:
     rows = [
         f"| `{rule.name}` | {rule.severity} | {_one_line(rule.summary)} | {rule.source} |" for rule in RULES
     ]
-    return _DOCTOR + "\n".join(rows) + "\n"
+    entries = sorted(ENTRIES.values(), key=lambda entry: (entry.area, entry.id))
+    return _DOCTOR.format(problems="\n".join(map(_problem, entries))) + "\n".join(rows) + "\n"
 
 
 def _inventory() -> str:

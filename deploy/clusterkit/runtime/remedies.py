@@ -13,8 +13,13 @@ class Remedy:
 
     def to_json(self) -> dict[str, Any]:
         """Return the ``kind``, the ``advice``, and the ``arguments``, ``key`` and ``guide`` or null."""
-        data = {name: getattr(self, name, None) or None for name in ("arguments", "key", "guide")}
-        return {"kind": type(self).__name__.lower(), "advice": str(self), **data}
+        return {
+            "kind": type(self).__name__.lower(),
+            "advice": str(self),
+            "arguments": self.arguments if isinstance(self, Run) else None,
+            "key": self.key if isinstance(self, Edit) else None,
+            "guide": (self.guide or None) if isinstance(self, Manual) else None,
+        }
 
 
 @dataclass(frozen=True)

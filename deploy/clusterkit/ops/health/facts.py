@@ -34,6 +34,7 @@ from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, observe, timetable
+from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
 
 if TYPE_CHECKING:
@@ -105,6 +106,7 @@ class Facts:
     erlang: str = ""
     """The Erlang version of the same broker node. Queried only for the doctor."""
     queues: dict[str, Queue] = field(default_factory=dict)
+    backlogs: Backlogs | None = None
     declared: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's exchanges, bindings and policies, in the format of its definitions."""
     members_down: dict[str, list[str]] = field(default_factory=dict)
@@ -328,6 +330,7 @@ def _alarmed(brokers: tuple[Node, ...]) -> bool:
 def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doctor: bool) -> Response:
     brokers.result()  # selects the broker node that further requests go to
     found: Response = {"version": broker.version(), "queues": broker.queues()}
+    found["backlogs"] = Backlogs.read(broker.listing, broker.vhost)
     found["broker_checks"] = broker_checks.check(cluster, broker, found["queues"]).checks
     if doctor:
         found["erlang"] = broker.get("overview").get("erlang_version", "")

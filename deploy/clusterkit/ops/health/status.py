@@ -164,7 +164,7 @@ def _of_queues(facts: Facts) -> Iterator[object]:
     own = {
         name for name, queue in facts.queues.items() if queue_problems.belongs_to_app(facts.cluster, queue)
     }
-    yield Queues(facts.queues)
+    yield from (Queues(facts.queues), facts.backlogs)
     yield MembersDown(facts.members_down, str(facts.unchecked or ""))
     yield HeldMessages({name: held for name, held in facts.blocked.items() if name not in own})
     if facts.declared:

@@ -74,8 +74,8 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_problem": Metric(
         "gauge",
         ("id", "subject"),
-        "1 for each [problem or remark](problems.md) that shows in the broker or the result store, even if"
-        " another one explains it.",
+        "1 for each [problem or remark](doctor.md#problems) that shows in the broker or the result store,"
+        " even if another one explains it.",
     ),
     "clusterkit_node_up": Metric(
         "gauge",

@@ -15,6 +15,7 @@ from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.deployments import Deployer
 from clusterkit.runtime.monitor.catalogue.flushes import Flush
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, FullDisks
+from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.model import Facts, Finding, Severity, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
@@ -159,6 +160,7 @@ def _of_broker(broker: Broker) -> Iterator[object]:
     yield Brokers(nodes)
     yield (queues := Queues({item["name"]: Queue.from_api(item) for item in listed}))
     yield HeldMessages(forwarding.stopped(queues.by_name.values(), broker.query, broker.vhost))
+    yield Backlogs.read(broker.query, broker.vhost)
     yield MembersDown(members_down(listed, running, broker.query, broker.vhost))
 
 

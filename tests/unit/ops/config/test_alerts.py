@@ -97,6 +97,12 @@ CASES = (
         clusterkit_queue_consumers{queue="cpu"} 0x39 2x900
         """,
     ),
+    Case(
+        "ClusterkitQueueFallingBehind",
+        ("14m", "16m", "22m"),
+        {"subject": "io"},
+        'clusterkit_problem{id="queue-falling-behind",subject="io"} 1x39 stale',
+    ),
     # A time limit kills the tasks after 5 minutes, and the next ones hang too.
     Case(
         "ClusterkitQueueStalled",
@@ -437,6 +443,31 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
             for time, samples in zip(case.times, ([], firing, []), strict=True)
         ]
         tests.append(promtool_test(case.alert, case.series, *expected))
+    assert promtool(tmp_path, inventory, tests) == ""
+
+
+def with_a_missed_scrape(test: dict[str, Any], index: int) -> dict[str, Any]:
+    """Return ``test`` with the sample ``index`` of every scraped series stale."""
+    for series in test["input_series"]:
+        samples: list[str] = []
+        for part in series["values"].split():
+            first, step, more = re.fullmatch(r"(.+?)([+-][\d.]+)?(?:x(\d+))?", part).groups()
+            count = int(more or 0) + (first != "_" or not more)
+            samples += [f"{float(first) + float(step) * n:f}" if step else first for n in range(count)]
+        if not series["series"].startswith("up{") and index < len(samples):
+            series["values"] = " ".join([*samples[:index], "stale", *samples[index + 1 : index + 3]])
+    return test
+
+
+@pytest.mark.component
+def test_one_missed_scrape_resolves_no_alert(inventory: Inventory, tmp_path: Path) -> None:
+    tests = []
+    for case in CASES:
+        firing = f'group(ALERTS{{alertstate="firing",alertname="{case.alert}"}})'
+        expected = {"expr": firing, "eval_time": case.times[1], "exp_samples": [{"labels": "{}", "value": 1}]}
+        hours, _, minutes = case.times[1].removesuffix("m").rpartition("h")
+        index = 2 * (60 * int(hours or 0) + int(minutes))
+        tests.append(with_a_missed_scrape(promtool_test(case.alert, case.series, expected), index))
     assert promtool(tmp_path, inventory, tests) == ""
 
 

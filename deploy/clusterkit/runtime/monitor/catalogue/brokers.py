@@ -58,7 +58,7 @@ def unreachable_advice(setup: Setup, group: str, service: str) -> Manual:
 @entry(
     Area.BROKER,
     Manual,
-    explains=("node-without-heartbeat",),
+    explains=("node-without-heartbeat", "node-not-consuming"),
     alerts=(alerts.SOURCE_MISSING,),
     is_symptom=True,
 )
@@ -122,18 +122,19 @@ def broker_partitioned(facts: Facts) -> Iterator[Finding]:
             yield _of_node(facts, node.name, what, Heals(_REJOINS))
 
 
-@entry(Area.BROKER, Run, no_alert="It follows a change of the inventory.")
+@entry(Area.BROKER, Run, Manual, no_alert="It follows a change of the inventory.")
 def brokers_differ(facts: Facts) -> Iterator[Finding]:
     """The broker has more or fewer nodes than the inventory."""
     setup, names = facts.setup, [node.name for node in facts[Brokers].nodes]
     wanted = len(setup.group("brokers"))
     if not setup.own_broker or wanted in {0, len(names)}:  # a monitor does not know the groups
         return
-    remedy = setup.up.worded("run", " to join the missing nodes")
+    remedy: Remedy = setup.up.worded("run", " to join the missing nodes")
     if len(names) > wanted:
         gone = next(name for name in names if name not in setup.broker_hosts)
         # Do not split at the first dot: the host name may contain dots.
-        remedy = setup.run("broker remove", gone.partition("@")[2].removesuffix(setup.internal_suffix))
+        host = gone.partition("@")[2].removesuffix(setup.internal_suffix)
+        remedy = Manual(str(setup.run("broker remove", host)))  # it asks, because the inventory may be wrong
     what = f"the broker has {len(names)} nodes ({', '.join(names)}), but the inventory has {wanted}"
     yield Finding(what, remedy, "brokers")
 

@@ -60,7 +60,13 @@ def queue_missing(facts: Facts) -> Iterator[Finding]:
     for name in facts.setup.queues:
         if name not in queues:
             what = f"queue {name} is not declared"
-            yield Finding(what, facts.setup.up, name, affects=(due_queue(name),))
+            nodes = (
+                f"{node.name}@{host}"
+                for node in facts.setup.nodes
+                if name in node.queues
+                for host in node.hosts
+            )
+            yield Finding(what, facts.setup.up, name, affects=(due_queue(name), *nodes))
 
 
 @entry(Area.QUEUES, Run, explains=("dead-letters-blocked", "delays-stopped"), no_alert=_BY_HAND)
