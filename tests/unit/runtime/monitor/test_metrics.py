@@ -67,7 +67,10 @@ def samples(
         "disk_free": 5,
     }
     broker: Any = SimpleNamespace(
-        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None, vhost="/"
+        queues=queues,
+        nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}],
+        query=lambda _: None,
+        vhost="/",
     )
     collector: Any = Metrics(store, broker, ["io"], certificates)
     registry.register(collector)
