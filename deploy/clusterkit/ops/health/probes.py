@@ -1,8 +1,8 @@
 """Check that a cluster works by sending a small test task (a probe) through every queue to every worker.
 
-On a busy cluster, a probe could wait in its queue for hours. A deployment therefore also counts a worker as
-healthy if it is running the app's own tasks. No probes are sent to a paused queue; its workers must confirm
-the pause instead.
+Probes have the highest priority, so that they pass a backlog instead of adding to it. They still need a free
+slot, which can take hours. A deployment therefore also counts a worker as healthy if it is running the app's
+own tasks. No probes are sent to a paused queue; its workers must confirm the pause instead.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from amqp.exceptions import MessageNacked
+from amqp.exceptions import AMQPError, MessageNacked
+from kombu.exceptions import OperationalError
 
-from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract import counters, pauses, priority_order
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.errors import PublishTimeoutError
@@ -74,12 +75,13 @@ def probe(  # noqa: PLR0913 - options by name
     """Send test tasks to every queue until all its workers have answered, or ``deadline`` seconds pass.
 
     The broker delivers round-robin, so a few tasks are enough to reach every worker. While a worker has not
-    answered, its queue gets more test tasks each second. Queues in ``but`` are skipped. If ``accept_busy``
-    is true, the function does not wait for workers that are busy with other tasks. ``nodes`` are the workers
-    to wait for; by default, those on the hosts. ``watch`` gets the nodes that have not answered, each
-    second, and may raise an error.
+    answered, its queue gets more test tasks each second, unless they would pile up. Queues in ``but`` are
+    skipped. If ``accept_busy`` is true, the function does not wait for workers that are busy with other
+    tasks. ``nodes`` are the workers to wait for; by default, those on the hosts. ``watch`` gets the nodes
+    that have not answered, each second, and may raise an error.
     """
-    run = _Run(app, cluster.expected_nodes() if nodes is None else nodes, but)
+    priority = 0 if cluster.priority_order == "redis" else priority_order.LAST
+    run = _Run(app, cluster.expected_nodes() if nodes is None else nodes, but, priority)
     expires = time.monotonic() + deadline
     next_round = next_check = 0.0
     total = run.remaining()
@@ -98,8 +100,11 @@ def probe(  # noqa: PLR0913 - options by name
 
 
 class _Run:
-    def __init__(self, app: Celery, nodes: list[tuple[str, WorkerNode]], but: Collection[str]) -> None:
+    def __init__(
+        self, app: Celery, nodes: list[tuple[str, WorkerNode]], but: Collection[str], priority: int
+    ) -> None:
         self._app, self._nodes = app, len(nodes)
+        self._priority = priority
         self._missing: dict[str, set[str]] = defaultdict(set)
         for name, node in nodes:
             for queue in node.queues:
@@ -120,15 +125,33 @@ class _Run:
     def send(self) -> None:
         paused = pauses.read(self._app.backend.client, self._missing)  # each time: a pause needs no lock
         self._confirm([queue for queue in paused if self._missing[queue]])
-        for queue, nodes in self._missing.items():
+        reports = counters.read(self._app.backend.client).values()
+        for queue in self._missing:
             try:
-                for _ in range(0 if queue in self._full or queue in paused else 2 * len(nodes)):
-                    result = self._app.send_task(PROBE, queue=queue)
+                for _ in range(0 if queue in self._full or queue in paused else self._wanted(queue, reports)):
+                    result = self._app.send_task(PROBE, queue=queue, priority=self._priority)
                     self._sent[result] = (queue, time.monotonic())
             except PublishTimeoutError as error:
                 if not isinstance(error.__cause__, MessageNacked):
                     raise
                 self._full.add(queue)
+
+    def _wanted(self, queue: str, reports: Collection[counters.Report]) -> int:
+        """Return how many probes to send: at most two wait for each node, and none behind stuck tasks."""
+        wanted = 2 * len(self._missing[queue])
+        unanswered = sum(sent_to == queue for sent_to, _ in self._sent.values())
+        standstills = [report.standstill for report in reports if queue in report.queues]
+        is_stuck = bool(standstills) and all(standstills)
+        if wanted and (unanswered or is_stuck) and self._has_backlog(queue):
+            return 0 if is_stuck else wanted - unanswered
+        return wanted
+
+    def _has_backlog(self, queue: str) -> bool:
+        try:
+            with self._app.connection_for_write() as connection, connection.channel() as channel:
+                return bool(channel.queue_declare(queue, passive=True).message_count)
+        except (OSError, AMQPError, OperationalError):  # the publish retries, and reports what is wrong
+            return False
 
     def _confirm(self, paused: list[str]) -> None:
         replies = sync_pauses(self._app, self._nodes) if paused else {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -121,3 +122,16 @@ def test_a_full_node_counts_as_busy_only_while_it_reports(app: Celery) -> None:
 def test_a_reporting_node_with_a_free_slot_must_answer(app: Celery) -> None:
     with pytest.raises(ClusterUnhealthyError, match=ONLY_CPU_IS_SILENT):
         verify(app, lambda: counters.write(app.backend.client, "cpu@localhost", report("work", 5, 1)))
+
+
+@pytest.mark.parametrize(("is_stuck", "expected"), [(False, [9, 9]), (True, [])])
+def test_probes_do_not_pile_up_in_a_busy_queue(app: Celery, is_stuck: bool, expected: list[int]) -> None:
+    standstill = counters.Standstill(seconds=20, tasks=["work"], usual=None, allowed=0)
+    full = replace(report("work", 5, 2), standstill=standstill if is_stuck else None)
+    with app.connection_for_write() as connection:
+        connection.default_channel.queue_purge("cpu")
+        app.send_task("work", queue="cpu")
+        result = verify(app, lambda: counters.write(app.backend.client, "cpu@localhost", full))
+        waiting = [*iter(lambda: connection.default_channel.basic_get("cpu", no_ack=True), None)]
+    assert result.busy == {"cpu": ["cpu@localhost"]}
+    assert [each.properties["priority"] for each in waiting if each.headers["task"] == PROBE] == expected
