@@ -28,10 +28,11 @@ import ssl
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_logs import last_lines, with_lines
+from ansible.module_utils.clusterkit_resp import ReplyError, command, reply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -60,10 +61,6 @@ _MIB = 1024 * 1024
 _HEADROOM = 1.1
 
 
-class ReplyError(Exception):
-    """The server replied with an error, for example because it is still loading its data."""
-
-
 class NotReadyError(Exception):
     """The server responds but has not reached the wanted state yet."""
 
@@ -74,35 +71,6 @@ class WrongServerError(Exception):
 
 class TooSmallError(Exception):
     """The server's data does not fit the size that the server would get."""
-
-
-def command(*words: str) -> bytes:
-    """Encode a command in the Redis protocol (RESP)."""
-    parts = [f"*{len(words)}\r\n".encode()]
-    for word in words:
-        data = word.encode()
-        parts.append(f"${len(data)}\r\n".encode() + data + b"\r\n")
-    return b"".join(parts)
-
-
-def reply(stream: BinaryIO) -> Any:
-    """Read one reply in the Redis protocol (RESP), and return it as a string or a list of replies.
-
-    Raises:
-        ReplyError: The reply is an error.
-        ConnectionError: The connection was closed.
-    """
-    line = stream.readline()
-    if not line.endswith(b"\r\n"):
-        raise ConnectionError("the connection was closed by the server")
-    text = line[1:-2].decode(errors="replace")
-    if line[:1] == b"-":
-        raise ReplyError(text)
-    if line[:1] == b"$":
-        return stream.read(int(text) + 2)[:-2].decode(errors="replace") if int(text) >= 0 else ""
-    if line[:1] == b"*":
-        return [reply(stream) for _ in range(int(text))]
-    return text
 
 
 def pairs(values: list[str]) -> dict[str, str]:
@@ -292,7 +260,7 @@ class Cluster:
             raise NotReadyError(f"the server's master is {master}, and Sentinel's is {state['ip']}")
         if info["role"] != "master" and info["master_link_status"] != "up":
             raise NotReadyError(f"the server has not synchronized with its master {master} yet")
-        if info.get("slave_priority") == "0":  # start.sh raises it
+        if info.get("slave_priority") == "0":  # the watchdog raises it
             raise NotReadyError("the server has not saved its master's data yet, so it cannot be promoted")
         known = self._known("a Sentinel", sentinels, self.others)
         known |= self._known("a replica", replicas, set(self.options["addresses"]) - {master})

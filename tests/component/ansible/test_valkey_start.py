@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import re
+import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +15,13 @@ import pytest
 import redis
 
 from clusterkit.ops.config import result_acl
-from clusterkit.ops.config.roles import shapes
-from clusterkit.ops.health import store_problems
-from clusterkit.ops.health.facts import Facts
-from clusterkit.ops.health.models import Hosts, ServiceStatus
+from clusterkit.ops.config.roles import shapes, valkey
+from clusterkit.ops.health.models import ServiceStatus
+from clusterkit.ops.health.stores import find_damage
 from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.runtime.contract.store_election import Phase, Store
+from clusterkit.runtime.monitor import catalogue
+from clusterkit.runtime.monitor.catalogue.store_servers import Stores
 from tests.support.servers import resultstore
 from tests.support.servers.ports import free_ports
 from tests.support.servers.resultstore import ADDRESSES, PASSWORD, wait_until
@@ -60,6 +62,11 @@ class Server:
                 [resultstore.DEFAULT_USER, *(f"user {name} on >{PASSWORD} {users[name]}" for name in users)]
             ),
         }
+        if self.master:
+            options = {"address": self.address, "addresses": ADDRESSES[:2], "port": self.port, "tls": False}
+            options |= {"sentinel_port": free_ports(1)[0], "master_name": "results", "master_wait": 0}
+            texts["watchdog.json"] = json.dumps(options | {"password": PASSWORD})
+            texts |= {name: shapes.static_file("valkey", name) for name in valkey.WATCHDOG_FILES}
         if self.master not in {None, self.address}:
             texts["valkey.conf"] = f"replicaof {self.master} {self.port}\n"
         self.directory.mkdir(exist_ok=True)
@@ -127,10 +134,12 @@ def problems_with(log: str) -> list[str]:
     """Return the status's problems with damaged files, for a restarting store with this ``log``."""
     cluster = resultstore.CLUSTER
     (host,) = cluster.hosts
-    facts = Facts(cluster, 0, Hosts((ServiceStatus(host, "valkey", "backoff", 0, 0),)))
+    stores = Stores({host: Store(ADDRESSES[0], Phase.SILENT)})
     outcome = Outcome({Task.READ_LOGS: {host: {"logs": [{"lines": log.splitlines()}]}}}, [])
-    damage = store_problems.find_damage(facts, lambda *_: outcome)
-    return [str(problem) for problem in store_problems.of_damage(replace(facts, store_damage=damage))]
+    damage = find_damage(
+        cluster, stores, [ServiceStatus(host, "valkey", "backoff", 0, 0)], lambda *_: outcome
+    )
+    return [str(problem) for problem in catalogue.diagnose(catalogue.Facts(stores, damage))]
 
 
 @pytest.mark.parametrize(
@@ -172,18 +181,6 @@ def test_does_not_start_empty_without_its_manifest(server: Server) -> None:
     assert "appendonly.aof.manifest is missing" in problem
 
 
-def test_the_guides_command_salvages_the_data_before_the_damage(server: Server) -> None:
-    intact = server.file.read_bytes()
-    middle = intact.index(b"*1\r\n", len(intact) // 2)
-    server.file.write_bytes(intact[:middle] + bytes(100) + intact[middle + 100 :])
-    guide = (resultstore.ROOT / "docs/troubleshooting.md").read_text()
-    (arguments,) = re.findall(r"valkey-check-aof (--fix \S+)", guide)
-    program = resultstore.program().removesuffix("server") + "check-aof"
-    subprocess.run([program, *arguments.split()], cwd=server.directory, input=b"y\n", check=True)
-    with server.running() as client:
-        assert 45 < client.dbsize() < 55
-
-
 def test_a_restarted_replica_cannot_be_promoted_until_it_has_the_masters_data(tmp_path: Path) -> None:
     master = Server(tmp_path / "master", master=ADDRESSES[0])
     replica = Server(tmp_path / "replica", ADDRESSES[1], master.port, master.address)
@@ -191,9 +188,12 @@ def test_a_restarted_replica_cannot_be_promoted_until_it_has_the_masters_data(tm
     def priority(client: Any) -> int:
         return int(client.config_get("replica-priority")["replica-priority"])
 
+    def calls(client: Any, command: str) -> int:
+        return int(client.info("commandstats").get(f"cmdstat_{command}", {"calls": 0})["calls"])
+
     def start_replica_before_master() -> None:
         with replica.running() as follower:
-            wait_until("start.sh has asked twice", lambda: follower.info()["total_connections_received"] > 2)
+            wait_until("the watchdog has asked twice", lambda: calls(follower, "client|setname") >= 2)
             assert priority(follower) == 0
             with master.running() as leader:
                 wait_until("both can be promoted", lambda: priority(follower) == priority(leader) == 100)

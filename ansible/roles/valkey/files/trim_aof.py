@@ -5,6 +5,7 @@ refuses such a file (valkey #1148). The incomplete command or transaction before
 was never confirmed. A file with any other damage is left as it is, and the server refuses it.
 
 start.sh runs this script in the server's directory, which gets a file `trimmed-*.aof` with the removed bytes.
+`watchdog.py` imports it to read a replica's position.
 """
 
 from __future__ import annotations
@@ -17,6 +18,11 @@ import time
 from pathlib import Path
 
 _DIRECTORY = Path("appendonlydir")
+_MANIFEST = _DIRECTORY / "appendonly.aof.manifest"
+#: Has the writes that follow a full synchronization, until its data is saved. A restart ignores this file.
+_UNSAVED = _DIRECTORY / "temp-appendonly.aof.incr"
+#: Each server adds these commands to its own file, so their number differs between replicas.
+_FRAMING = {b"SELECT", b"MULTI", b"EXEC"}
 #: A manifest's line for a file of commands. The server appends to the last one.
 _INCREMENTAL = re.compile(r"^file (\S+) .*\btype i\b", re.MULTILINE)
 #: A command is a line `*COUNT`, followed by a line `$LENGTH` and a value for each word (RESP).
@@ -100,15 +106,44 @@ def trim(path: Path) -> str:
     return f"{path} ended in unwritten space, as after a power cut: moved {size - complete} bytes to {copy}"
 
 
+def _incremental_files() -> list[Path]:
+    return [_DIRECTORY / name for name in _INCREMENTAL.findall(_MANIFEST.read_text(errors="replace"))]
+
+
+def is_saved() -> bool:
+    """Return whether a restart finds every write that the server has confirmed to its master."""
+    return not _UNSAVED.exists()
+
+
+def writes_after(command: bytes) -> int | None:
+    """Return the number of writes after the last ``command``, or None if a rewrite has removed it.
+
+    Raises:
+        OSError, EOFError, ValueError: A file is missing, incomplete or damaged.
+    """
+    writes = 0
+    for path in reversed(_incremental_files()):
+        if not path.stat().st_size:
+            continue
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            start = data.rfind(command)
+            position = 0 if start < 0 else start + len(command)
+            while position < len(data):
+                name, position = _command(data, position, len(data))
+                if name not in _FRAMING:
+                    writes += 1
+        if start >= 0:
+            return writes
+    return None
+
+
 def main() -> None:
     """Trim the file that the server appends to. Exit with 1 if the server would ignore its files."""
-    manifest = _DIRECTORY / "appendonly.aof.manifest"
-    if not manifest.exists():
+    if not _MANIFEST.exists():
         if sum(path.stat().st_size for path in _DIRECTORY.glob("*")) > _EMPTY_SNAPSHOT:
-            sys.exit(f"{manifest} is missing, so the server would start empty and overwrite its files")
+            sys.exit(f"{_MANIFEST} is missing, so the server would start empty and overwrite its files")
         return
-    names = _INCREMENTAL.findall(manifest.read_text(errors="replace"))
-    for path in (_DIRECTORY / name for name in names[-1:]):
+    for path in _incremental_files()[-1:]:
         if path.exists() and path.stat().st_size and (message := trim(path)):
             sys.stdout.write(f"{message}\n")
 

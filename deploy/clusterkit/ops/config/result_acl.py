@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_keys
+from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_election, store_keys
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer
@@ -108,7 +108,7 @@ _ROLES: Final = (
         f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
         f" (~{store_keys.COMMITS} +hget)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
-        _FIND_MASTER,
+        f"{_FIND_MASTER} +sentinel|ckquorum +sentinel|master +sentinel|slaves",
     ),
     ResultAcl(
         "retry",
@@ -124,8 +124,10 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "replication",
-        "A replica connecting to its master, and a restarted server allowing its own promotion",
-        "+ping +psync +replconf +info +config|set",
+        "A replica connecting to its master, and the watchdog that marks and compares the servers' positions",
+        f"{_CONNECTION} +psync +replconf +info +client|list +config|get +config|set"
+        f" (~{store_election.MARK} +get +set)",
+        "+sentinel|master",
     ),
     ResultAcl(
         "sentinel",

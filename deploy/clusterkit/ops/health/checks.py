@@ -99,11 +99,11 @@ def status_of(
     Raises:
         NoClusterError: the cluster was never deployed.
     """
-    from clusterkit.ops.health import facts, status, store_problems
+    from clusterkit.ops.health import facts, status, stores
 
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
     state = facts.query(cluster, hosts, deadline=deadline, report=report)
-    return status.judge(replace(state, store_damage=store_problems.find_damage(state, read_logs)))
+    return status.judge(replace(state, observed=(*state.observed, *stores.observe(state, read_logs))))
 
 
 def of_servers(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:

@@ -2,7 +2,7 @@
 
 The role elects the first master among the hosts, so it runs on all of them or on none.
 
-A restarted server allows its own promotion as the user `replication`, which therefore may run `CONFIG SET`:
+The watchdog allows a server's promotion as the user `replication`, which therefore may run `CONFIG SET`:
 an ACL cannot allow only one setting. That password is only on store hosts, beside Sentinel's, which can
 already replace a server's data. No start runs `valkey-check-aof --fix`, because it would also cut a file off
 at damage in its middle.
@@ -11,6 +11,7 @@ at damage in its middle.
 from __future__ import annotations
 
 import hashlib
+import json
 import sys
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,10 @@ if TYPE_CHECKING:
 #: The name under which the Sentinels monitor the master.
 _MASTER_NAME: Final = "results"
 _USER: Final = "clusterkit-results"
+#: The watchdog, and the modules that it imports besides `trim_aof.py`.
+WATCHDOG_FILES: Final = ("watchdog.py", "store_election.py", "resp.py")
+#: Seconds for which the replicas wait for a lost master, whose host may only be slow to boot.
+_MASTER_WAIT: Final = 60
 
 _render = partial(shapes.render, "valkey")
 
@@ -59,7 +64,7 @@ def entries(
             "replicated": cluster.sentinel,
             "trial": {
                 **shapes.trial(cluster, "valkey", "settings.conf", _USER, _own_settings(cluster)),
-                "programs": list(_programs(cluster)),
+                "programs": list(programs(cluster)),
             },
             "first_files": {
                 master: _first_files(cluster, addresses, address, master)
@@ -104,7 +109,7 @@ def _service_set(
         master_name=_MASTER_NAME,
         passwords=passwords,
         hashes={user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()},
-        programs=_programs(cluster),
+        programs=programs(cluster),
         # Like supervisord, on this machine. Hosts and the image have the distribution's.
         python=Path(sys.executable).with_name("python3")
         if cluster.service_backend == "supervisor"
@@ -116,6 +121,9 @@ def _service_set(
     texts = {"settings.conf": settings, "memory.conf": f"maxmemory {size}mb\n", "start.sh": start}
     texts["trim_aof.py"] = shapes.static_file("valkey", "trim_aof.py")
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
+    watchdog = {name: shapes.static_file("valkey", name) for name in WATCHDOG_FILES if cluster.sentinel}
+    if watchdog:
+        texts |= {**watchdog, "watchdog.json": _watchdog_options(cluster, secrets, address, tls=bool(tls))}
     directories: list[Directory] = [
         {"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"},
         {"path": directory},
@@ -127,7 +135,7 @@ def _service_set(
             "working_directory": directory,
             "priority": 100,
             "stop_timeout": 30,
-            "fingerprint": shapes.fingerprint(settings, start, passwords["operator"]),
+            "fingerprint": shapes.fingerprint(settings, start, passwords["operator"], *watchdog.values()),
             "reads": [f"{directory}/{name}" for name in texts],
         }
     ]
@@ -163,13 +171,29 @@ def _service_set(
     return shapes.service_set(cluster, "valkey", services, user=_USER, directories=directories, files=files)
 
 
+def _watchdog_options(cluster: Cluster, secrets: Secrets, address: str, *, tls: bool) -> str:
+    """Return the watchdog's `Options`. It reads them every second, so a new host needs no restart."""
+    options = {
+        "address": address,
+        "addresses": [shapes.listen_address(cluster, host) for host in cluster.group("results")],
+        "port": cluster.ports.results,
+        "sentinel_port": cluster.ports.sentinel,
+        "master_name": _MASTER_NAME,
+        "password": secrets.results["replication"],
+        "tls": tls,
+        "master_wait": _MASTER_WAIT,
+    }
+    return json.dumps(options, indent=2) + "\n"
+
+
 def _own_settings(cluster: Cluster) -> list[str]:
     """Return the lines of `valkey_settings`. The last line with a name counts, so they replace the kit's."""
     settings = {name: '""' if value == "" else value for name, value in cluster.valkey_settings.items()}
     return list(server_settings.lines(settings, " ", true="yes", false="no"))
 
 
-def _programs(cluster: Cluster) -> Sequence[str]:
+def programs(cluster: Cluster) -> Sequence[str]:
+    """Return the paths that the server may have on a host, of which the first that exists counts."""
     # Debian 12 has only Redis. The scripts choose, because the package may not be installed yet.
     known = servers.programs(cluster).get("valkey-server")
     return [known] if known else servers.SYSTEM_PATHS["valkey-server"]

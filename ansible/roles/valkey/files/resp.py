@@ -1,0 +1,1 @@
+../../../plugins/module_utils/clusterkit_resp.py

@@ -1,0 +1,1 @@
+../../../../deploy/clusterkit/runtime/contract/store_election.py

@@ -1,0 +1,173 @@
+"""Repairs of the result store: promote a replica in place of a lost master, and set damaged files aside."""
+
+from __future__ import annotations
+
+import re
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.config.roles import valkey
+from clusterkit.ops.health import checks
+from clusterkit.ops.health.stores import StoreServers, find_damage
+from clusterkit.ops.operations.repair.step import Step
+from clusterkit.ops.remote import playbook, session
+from clusterkit.runtime.contract.store_election import PROMOTABLE, Election, Phase, RefusedError, newest
+from clusterkit.runtime.monitor.catalogue import store_servers
+from clusterkit.runtime.monitor.catalogue.store_servers import Recovery, StoreDamage, Stores
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds to wait for a server that is not loading data. Sentinel tries a failover every 30 s, and a stall or
+#: a split vote postpones it by as much again.
+_WAIT: Final = 180.0
+_INTERVAL: Final = 1.0
+#: Damage that `valkey-check-aof` can cut off, in the words of the server's log.
+_CUTTABLE: Final = re.compile(r"(?:Bad file format|Unexpected end of file) .* (\w[\w.-]*\.incr\.aof)")
+#: In the name of the folder for damaged files. It is constant, because a step is known by its text.
+_STARTED: Final = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+_DATA: Final = "results, revokes and changes to the schedule"
+
+
+def diagnose(cluster: Cluster) -> list[Step]:
+    """Return the step for a lost master, or else one for each store with damaged files."""
+    if not cluster.own_store:
+        return []
+    servers = StoreServers(cluster)
+    stores = servers.ask()
+    election = stores.election
+    if election and election.winner:
+        return [_promotion(cluster, servers, stores, election)]
+    damage = _damage(cluster, stores)
+    hosts = list(damage.by_host)
+    if damage.recovery(stores) is Recovery.FROM_OWN_FILES:
+        # The others then copy this one. The last master has the most data.
+        latest = newest(stores.sentinels)
+        hosts = [max(hosts, key=lambda host: bool(latest and stores.host_of(latest.master) == host))]
+    steps = [_recovery(cluster, servers, stores, damage, host) for host in hosts]
+    if election and not any(step.act for step in steps):
+        steps.insert(0, _promotion(cluster, servers, stores, election))
+    return steps
+
+
+def _damage(cluster: Cluster, stores: Stores) -> StoreDamage:
+    if all(store.phase == Phase.SERVING for store in stores.by_host.values()):
+        return StoreDamage({})
+    return find_damage(cluster, stores, checks.services(cluster))
+
+
+def _promotion(cluster: Cluster, servers: StoreServers, stores: Stores, election: Election) -> Step:
+    problem, cause = store_servers.store_master_lost.id, store_servers.describe_loss(stores, election)
+    if not election.winner:
+        return Step(problem, cause, f"no replica can be promoted yet: {election.doubt}")
+    winner, master = stores.host_of(election.winner), stores.host_of(election.master)
+    act = partial(_promote, cluster, servers, election)
+    if not election.doubt:
+        return Step(problem, cause, f"promote the replica on {winner}, which has every confirmed write", act)
+    loss = (
+        f"the {_DATA} that {winner} lacks. No replica is known to have all of them ({election.doubt})."
+        f" If the store on {master} can return, starting it loses nothing"
+    )
+    return Step(problem, cause, f"promote the replica on {winner}, the furthest that is known", act, loss)
+
+
+def _promote(cluster: Cluster, servers: StoreServers, election: Election) -> None:
+    stores = servers.ask()
+    if stores.election == election:
+        winner = stores.host_of(election.winner)
+        try:
+            servers.execute(winner, cluster.ports.results, "CONFIG", "SET", "replica-priority", PROMOTABLE)
+        except (RefusedError, OSError) as error:
+            raise _failure(cluster, f"cannot promote the replica on {winner}: {error}") from error
+    elif stores.election:
+        raise _changed(cluster)
+    _wait(cluster, servers, "the result store has no master that accepts writes", _accepts_writes)
+
+
+def _accepts_writes(stores: Stores) -> bool:
+    if not stores.master:
+        return False
+    master = stores.by_host[stores.master].address
+    # A replica gets its priority once it has saved the master's data.
+    replicas = sum(
+        bool(store.master == master and store.is_linked and store.priority)
+        for store in stores.by_host.values()
+    )
+    serving = sum(store.phase != Phase.SILENT for store in stores.by_host.values())
+    # If too few stores run, a repair of the damaged ones follows.
+    return replicas >= min(len(stores.by_host) // 2, serving - 1)
+
+
+def _recovery(
+    cluster: Cluster, servers: StoreServers, stores: Stores, damage: StoreDamage, host: str
+) -> Step:
+    line, recovery = damage.by_host[host], damage.recovery(stores)
+    problem, cause = store_servers.store_damaged.id, store_servers.describe_damage(host, line)
+    if recovery is Recovery.NOT_YET:
+        reason = (
+            "its files stay until another host is the master, because an empty master erases its replicas"
+        )
+        return Step(problem, cause, f"{reason} ({store_servers.DAMAGE_GUIDE})")
+    cuttable = _CUTTABLE.fullmatch(line) if recovery is Recovery.FROM_OWN_FILES else None
+    cut = cuttable[1] if cuttable else ""
+    kept = f"{cluster.home}/valkey/appendonlydir.damaged-{_STARTED}{cut and '-'}{cut}"
+    variables = {"store_host": host, "store_kept": kept, "store_cut": cut}
+    act = partial(_recover, cluster, servers, (line, recovery), variables)
+    action = f"keep the damaged files in {kept} on {host}, and start the store"
+    if recovery is Recovery.FROM_MASTER:
+        return Step(problem, cause, f"{action} with a copy of the master's data", act)
+    if cuttable:
+        action, loss = f"{action} with the data before the damage", f"the {_DATA} after the damage"
+    else:
+        action, loss = f"{action} without data", f"all {_DATA}"
+    if silent := [other for other in stores.by_host if other not in damage.by_host]:
+        loss += f". The store on {' and '.join(silent)} may have them, and loses them if it returns later"
+    return Step(problem, cause, action, act, f"{loss}. Queued tasks are not affected")
+
+
+def _recover(
+    cluster: Cluster, servers: StoreServers, shown: tuple[str, Recovery], variables: dict[str, str]
+) -> None:
+    host = variables["store_host"]
+    # Someone may have replaced the files. Only the end of a load shows whether they are still damaged.
+    stores = _wait(cluster, servers, "", lambda now: now.by_host[host].phase != Phase.LOADING)
+    if stores.by_host[host].phase == Phase.SERVING:
+        return
+    damage = _damage(cluster, stores)
+    if (damage.by_host.get(host), damage.recovery(stores)) != shown:
+        raise _changed(cluster)
+    programs = {"store_programs": list(valkey.programs(cluster))}
+    playbook.run(cluster, "store_set_aside", {**session.base_variables(cluster), **variables, **programs})
+
+    def has_started(now: Stores) -> bool:
+        store = now.by_host[host]
+        return bool(store.priority) if shown[1] is Recovery.FROM_MASTER else store.phase == Phase.SERVING
+
+    _wait(cluster, servers, f"the result store on {host} has not recovered", has_started)
+
+
+def _wait(cluster: Cluster, servers: StoreServers, fault: str, is_done: Callable[[Stores], bool]) -> Stores:
+    """Ask the stores until ``is_done``, and return the answer. The time for loading data does not count."""
+    left = _WAIT
+    while left > 0:
+        started = time.monotonic()
+        stores = servers.ask()
+        if is_done(stores):
+            return stores
+        time.sleep(_INTERVAL)
+        if not any(store.phase == Phase.LOADING for store in stores.by_host.values()):
+            left -= time.monotonic() - started
+    raise _failure(cluster, f"{fault} after {_WAIT:.0f} s")
+
+
+def _failure(cluster: Cluster, message: str) -> ClusterUnhealthyError:
+    return ClusterUnhealthyError(message, next_step=cluster.command("cluster logs", "--service", "valkey"))
+
+
+def _changed(cluster: Cluster) -> ClusterUnhealthyError:
+    message = "the result store has changed since the diagnosis, so it was left as it is"
+    return ClusterUnhealthyError(message, next_step=cluster.command("repair"))
