@@ -31,6 +31,8 @@ MEMBER: dict[str, Any] = {
     "members": {"type": "list", "elements": "str", "required": True},
     "remedies": {"type": "dict", "required": True},
 }
+#: The remedies that this run has put into a message.
+_advised: set[str] = set()
 
 
 def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str, Any]]) -> None:
@@ -43,7 +45,7 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
     except NotUpError as error:
         module.fail_json(msg=with_node_log(f"{node}: {error}", log_file))
     except BrokerError as error:
-        module.fail_json(msg=str(error))
+        module.fail_json(msg=str(error), has_remedy=bool(_advised & {"restart", "remove", "replace"}))
     except subprocess.TimeoutExpired as error:
         problem = f"{node}: {error.cmd[0]} did not finish within {error.timeout:.0f} s"
         module.fail_json(msg=with_node_log(problem, log_file))
@@ -59,6 +61,7 @@ def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
 
     The text is `options["remedies"][name]`, with the placeholders {node} and {host} filled in.
     """
+    _advised.add(name)
     text: str = options["remedies"][name]
     return text.replace("{host}", host_of(node)).replace("{node}", node)
 

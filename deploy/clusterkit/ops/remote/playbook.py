@@ -32,6 +32,7 @@ from clusterkit.ops.state.credentials.app_environment import secret_names
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
+from clusterkit.runtime.monitor.catalogue.hosts import FREE_SPACE
 from clusterkit.runtime.release.environment import text_of, unpacked
 
 if TYPE_CHECKING:
@@ -62,12 +63,9 @@ _TAIL = 40
 _DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
 #: How the service modules report that a service of the app has exited.
 _APP_EXIT = re.compile(r"(worker-.+|scheduler) (exited during start-up|does not stay up)")
-FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
 
 #: Role -> the hosts on which a run applies it.
 Plays = dict[str, list[str]]
-#: The `remedies` of the role `rabbitmq`. Running the failed command again does not fix an error that has one.
-_BROKER_REMEDY = re.compile(r"clusterkit broker (remove|restart) ")
 
 
 class Task(StrEnum):
@@ -635,7 +633,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         )
     logs = cluster.command("cluster logs")
     next_step = f"run the command again to resume; to see the services' logs, run `{logs}`"
-    if any(_BROKER_REMEDY.search(str(failure.result)) for failure in outcome.failures):
+    if any(failure.result.get("has_remedy") for failure in outcome.failures):  # a rerun would fail again
         next_step = "run the `clusterkit broker` command that the error names"
     return app_start_error(outcome, secrets) or PlaybookError(
         masked("\n".join(map(str, deduplicate(outcome.failures))), secrets),
