@@ -23,7 +23,7 @@ from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
 from clusterkit.runtime.core.store.connection import store_client
-from clusterkit.runtime.monitor import receivers
+from clusterkit.runtime.monitor import receivers, sentinels
 from clusterkit.runtime.monitor.catalogue.service_checks import (
     FailedCheck,
     FailedChecks,
@@ -144,13 +144,8 @@ class _Jobs:
         return faults
 
     def _sentinel(self, host: str, _: str) -> str:
-        name = self._file.result_master
         with self._server(host, self._cluster.ports.sentinel) as sentinel:
-            sentinel.execute_command("SENTINEL", "CKQUORUM", name)  # an error unless it can start a failover
-            master, replicas = sentinel.sentinel_master(name), sentinel.sentinel_slaves(name)
-        if master["is_sdown"]:
-            return f"it cannot reach the master {master['ip']}"
-        return "it reaches no replica to promote" if all(replica["is_sdown"] for replica in replicas) else ""
+            return sentinels.fault(sentinel, self._file.result_master)
 
     def _scheduler(self, *_: str) -> str:
         with self._master() as store:

@@ -19,7 +19,7 @@ from clusterkit.runtime.contract import chord_records, counters, pauses, schedul
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
-from clusterkit.runtime.monitor import forecast, observe, quorum_members, timetable
+from clusterkit.runtime.monitor import forecast, observe, quorum_members, sentinels, timetable
 from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.catalogue.queues import queue_stalled
@@ -310,7 +310,8 @@ class Metrics:
             yield from samples
         names = [name for name in self._names if name != DEAD_LETTERS]
         try:
-            findings = flatten(diagnose(Facts(*observe.of_cluster(broker, self._store, names))))
+            facts = Facts(*observe.of_cluster(broker, self._store, names), sentinels.observe(self._store))
+            findings = flatten(diagnose(facts))
         except Exception as error:  # noqa: BLE001 - the other metrics are still exported
             logger.warning("cannot evaluate the problems: %r", error)
             findings = []

@@ -260,6 +260,18 @@ CASES = (
         {},
         "clusterkit_store_replicas_missing{} 1x9 0 0 1x27 0x900",
     ),
+    *(
+        Case(
+            name,
+            ("9m", "11m", "26m"),
+            {"id": problem, "subject": "192.0.2.2"},
+            f'clusterkit_problem{{id="{problem}", subject="192.0.2.2"}} 1x39 stale',
+        )
+        for name, problem in (
+            ("ClusterkitSentinelCannotFailOver", "sentinel-cannot-fail-over"),
+            ("ClusterkitStoreReplicaNotPromotable", "store-replica-not-promotable"),
+        )
+    ),
     Case("ClusterkitChordOverdue", ("4m", "6m", "21m"), {}, "clusterkit_chords_overdue{} 2x39 0x900"),
     Case(
         "ClusterkitStoreConnections",

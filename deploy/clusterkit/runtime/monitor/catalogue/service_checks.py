@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from clusterkit.runtime.monitor.catalogue import alerts
+from clusterkit.runtime.monitor.catalogue import alerts, store_servers
 from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Expected,
@@ -100,21 +100,27 @@ def replicas_missing(expected: Expected, info: Mapping[str, Any]) -> int:
     return len(addresses - replicas_in_sync(info)) - 1 if addresses else 0  # one is the master
 
 
-@entry(Area.STORE, Manual, no_alert="The exporter asks only the master.")
+@entry(Area.STORE, Manual, alerts=(store_servers.REPLICA_NOT_PROMOTABLE,))
 def store_replica_not_promotable(facts: Facts) -> Iterator[Finding]:
     """A replica of the result store has `replica-priority` 0, so Sentinel cannot promote it."""
+    if failover := facts.get(store_servers.Failover):
+        for address in failover.not_promotable:
+            what = f"the result store's replica at {address} cannot be promoted"
+            yield Finding(what, _restart_store(facts.setup, address), address)
     for check in _failed(facts, "valkey", "priority"):
         yield check.finding(_restart_store(facts.setup, check.host))
 
 
-@entry(Area.STORE, Manual, no_alert="The exporter asks only the master.", is_symptom=True)
+@entry(Area.STORE, Manual, alerts=(store_servers.SENTINEL_CANNOT_FAIL_OVER,), is_symptom=True)
 def sentinel_cannot_fail_over(facts: Facts) -> Iterator[Finding]:
     """A Sentinel lacks its quorum, the master, or a replica to promote."""
     first = "check the network between the store's hosts. If it works, "
+    remedy = Manual(str(facts.setup.restart("valkey-sentinel", when=first)))
+    if failover := facts.get(store_servers.Failover):
+        for address, reason in failover.faults.items():
+            yield Finding(f"the Sentinel at {address} cannot fail over: {reason}", remedy, address)
     for check in _failed(facts, "valkey-sentinel", "job"):
-        yield Finding(
-            check.what, Manual(str(facts.setup.restart(check.service, when=first))), "results", check.host
-        )
+        yield Finding(check.what, remedy, "results", check.host)
 
 
 _METRICS_MISSING: Final = Alert(
