@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -74,15 +73,18 @@ def damage_store(cluster: LabCluster, host: str) -> None:
     cluster.on(host, f"file=$(ls -t {FOLDER}/*.incr.aof | head -1) && {overwrite}")
 
 
-def advice(cluster: LabCluster, words: str) -> str:
-    """Wait for a problem with a damaged file that has ``words``, and return its command for root."""
+def follow_remedy(cluster: LabCluster, *more: str) -> None:
+    """Wait until the status's first finding is about the store's servers, and run its remedy."""
 
-    def commands() -> list[str]:
-        damaged = (problem for problem in cluster.status()["problems"] if "a file is damaged" in problem)
-        return [re.findall(r"`sudo (.+?)`", problem)[0] for problem in damaged if words in problem]
+    def commands() -> list[list[str]]:
+        return [
+            finding["remedy"]["arguments"]
+            for finding in cluster.status()["findings"][:1]
+            if finding["id"] in {"store-master-lost", "store-damaged"} and finding["remedy"]["arguments"]
+        ]
 
-    command: str = eventually(commands, what=f"a problem: {words}", cluster=cluster, every=1)[0]
-    return command
+    ((program, *arguments),) = eventually(commands, what="a remedy for the store", cluster=cluster, every=1)
+    subprocess.run([BIN / program, *arguments, *more], cwd=ROOT, env=ENVIRONMENT, check=True)
 
 
 def test_the_advice_for_a_damaged_master_keeps_the_results(cluster: LabCluster) -> None:
@@ -92,10 +94,8 @@ def test_the_advice_for_a_damaged_master_keeps_the_results(cluster: LabCluster) 
     master = session.store_master(cluster.model)
     damage_store(cluster, master)
     power.cycle(Lab(cluster.name, ROOT), hosts)
-    promote = advice(cluster, "to promote a replica")
-    for host in set(hosts) - {master}:
-        cluster.on(host, promote)
-    cluster.on(master, advice(cluster, "copies the data of the master"))
+    follow_remedy(cluster)
+    cluster.on(master, f"test -d {FOLDER}.damaged-*")
     cluster.healthy()
     ledger.check()
 
@@ -112,6 +112,5 @@ def test_one_host_returns_from_a_cut(single: LabCluster, number: int) -> None:
 def test_the_advice_for_a_damaged_single_store_restores_the_cluster(single: LabCluster) -> None:
     damage_store(single, "h1")
     single.on("h1", "systemctl restart clusterkit-valkey")
-    single.on("h1", advice(single, "there is no intact replica"))
-    single.up()
+    follow_remedy(single, "--yes")
     single.healthy()

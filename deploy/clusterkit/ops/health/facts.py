@@ -126,8 +126,6 @@ class Facts:
     """The `INFO` of the result store's master."""
     store_forecast: Forecast = field(default_factory=Forecast)
     store_master: str = ""
-    store_damage: dict[str, str] = field(default_factory=dict)
-    """Store host -> the log line with which its server last refused its files. Only for the status."""
     scheduler_export: str = ""
     """The `NodeFile.digest` of the external scheduler that was last active."""
     paused: dict[str, pauses.Pause] = field(default_factory=dict)

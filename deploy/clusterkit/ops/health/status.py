@@ -13,7 +13,6 @@ from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.health import (
     deployments,
     queue_problems,
-    store_problems,
 )
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
@@ -200,7 +199,6 @@ def judge(facts: Facts) -> Status:
     """Evaluate the catalogue of problems on ``facts``."""
     cluster, hosts, paused, observed = facts.cluster, facts.hosts, facts.paused, observations(facts)
     workers, findings = observed.get(Workers) or Workers(()), catalogue.diagnose(observed)
-    findings[:0] = [Finding(each.what, Manual(each.fix)) for each in store_problems.of_damage(facts)]
     consumed = workers.consumed
     delay_queues = [queue for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX)]
     delays_known = "queues" not in facts.unknown and all(queue.counted for queue in delay_queues)

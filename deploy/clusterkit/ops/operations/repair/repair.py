@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.operations.repair import brokers
+from clusterkit.ops.operations.repair import brokers, store
 from clusterkit.ops.state import lock
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.repair.step import Diagnose, Step
 
-REPAIRS: Final[tuple[Diagnose, ...]] = (brokers.diagnose,)
+REPAIRS: Final[tuple[Diagnose, ...]] = (brokers.diagnose, store.diagnose)
 
 
 @dataclass(frozen=True)
