@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from celery import Celery
+from celery.local import Proxy
 
 from clusterkit.runtime.release.checks.collect import facts
 from tests.support.checks.app_findings import fix, subjects
@@ -54,6 +55,7 @@ def test_names_celery_aio_pool_if_it_has_replaced_the_tracer(
 def test_blames_the_apps_own_loader_only_for_a_refused_producer(
     inventory: Inventory, loader: str | None, role: str, is_advised: bool
 ) -> None:
-    manifest = facts.of(Celery(set_as_current=False, broker="memory://", loader=loader), [])
+    app = Celery(set_as_current=False, broker="memory://", loader=loader)
+    manifest = facts.of(Proxy(lambda: app), [])  # as `current_app`
     manifest["start_failures"] = {role: "exited\nAccessRefused: ACCESS_REFUSED"}
     assert ("its own loader" in fix("start-failure", inventory.load(), manifest)) == is_advised

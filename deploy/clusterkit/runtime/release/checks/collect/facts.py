@@ -83,7 +83,8 @@ def of(app: Celery, tasks: Iterable[str]) -> Manifest:
 
 def _has_own_loader(app: Any) -> bool:
     """Return whether the app's loader takes precedence over the variable CELERY_LOADER."""
-    default = os.environ.get("CELERY_LOADER") or type(app).loader_cls or "celery.loaders.app:AppLoader"
+    # Not `type`: the app may be the proxy `current_app`.
+    default = os.environ.get("CELERY_LOADER") or app.__class__.loader_cls or "celery.loaders.app:AppLoader"
     return bool(app.loader_cls != default)
 
 
