@@ -64,7 +64,7 @@ def of_store(store: redis.Redis) -> Iterator[object]:
     yield Hangs(hangs.read(store))
     yield missed_runs(store)
     yield overdue_chords(store)
-    deployer, lease = cast("list[bytes | None]", store.mget(counters.DEPLOYER, counters.DEPLOYER_LEASE))
+    deployer, lease = cast("list[bytes | None]", store.mget([counters.DEPLOYER, counters.DEPLOYER_LEASE]))
     if deployer is not None:
         yield Deployer(readable(deployer.decode(errors="replace")), is_alive=lease is not None)
 

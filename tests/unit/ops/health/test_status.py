@@ -163,6 +163,9 @@ class FakeBroker:
     def members_down(self) -> dict[str, list[str]]:
         return {}
 
+    def held(self, queues: Any) -> dict[str, int]:
+        return {queue.name: queue.held for queue in queues if queue.held and queue.name in CLUSTER.queues}
+
     def version(self) -> str:
         return VERSION
 
@@ -597,8 +600,7 @@ def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.M
     assert found.blockers
 
 
-def test_reports_dead_letters_blocked_in_their_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(facts, "STATS_DELAY", 0)
+def test_reports_dead_letters_blocked_in_their_queue() -> None:
     (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
     assert "2 dead letters cannot leave queue cpu: cause unknown; run `clusterkit cluster up`" in problem
 

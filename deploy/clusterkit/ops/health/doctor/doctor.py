@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
+from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.health import facts, jobs
 from clusterkit.ops.health.doctor import broker, retention, rules, workers  # noqa: F401 - they define the rules
 from clusterkit.ops.health.models import Drift, Hosts
@@ -45,7 +46,9 @@ def collect(
         cluster, lambda: replace(_checked(preflight), drift=drift(), edited=edited()), doctor=True
     )
     if error := next(iter(collected.errors.values()), collected.unchecked):
-        raise ClusterUnreachableError(str(error), next_step=cluster.command("cluster status")) from error
+        raise ClusterUnreachableError(
+            str(error), next_step=setup_of(cluster).run("cluster status")
+        ) from error
     return replace(
         collected,
         cluster=loader.load(str(cluster.directory), cluster.root),
