@@ -88,6 +88,29 @@ def test_prometheus_requires_a_flower_login(monitored: LabCluster, browser: http
     assert sorted(listening) == ["127.0.0.1:9090", "127.0.0.1:9093"]
 
 
+def test_monitors_share_the_audit_and_both_refuse_a_replaced_password(
+    monitored: LabCluster, browser: httpx.Client
+) -> None:
+    model = monitored.model
+    first, second = (f"https://{host.address}:{model.ports.flower}/" for host in model.hosts.values())
+    old = "admin", secrets.of(model).flower["admin"]
+    assert browser.get(f"{first}workers", auth=old).headers["Server"].startswith("nginx")
+    form = {"queue": "cpu", "reason": "two monitors", "confirmed": "yes", "_xsrf": browser.cookies["_xsrf"]}
+    for verb in ("pause", "resume"):
+        assert (
+            f"Queue cpu is {verb}d."
+            in browser.post(f"{first}queues", data=form | {"do": verb}, auth=old).text
+        )
+    actions = browser.get(f"{second}audit?format=json", auth=old).json()["actions"]
+    assert [(action["command"].split()[1], action["outcome"], action["who"]) for action in actions[:2]] == [
+        (verb, "done", "admin via Flower on h1") for verb in ("resume", "pause")
+    ]
+    monitored.make("login-rotate", "NAME=admin")
+    new = "admin", secrets.of(monitored.model).flower["admin"]
+    for url in (first, second):
+        assert [browser.get(f"{url}audit", auth=login).status_code for login in (old, new)] == [401, 200]
+
+
 def test_alertmanagers_form_a_cluster(monitored: LabCluster) -> None:
     fetch = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"{url}\").read().decode())'"
 

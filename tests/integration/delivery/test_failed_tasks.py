@@ -194,7 +194,7 @@ def test_a_retry_names_the_chords_that_stay_failed(
     open_gate(store, gate)
     done = cluster.make("failed-retry", f"ERROR={gate}", "JSON=1")
     assert json.loads(done.stdout)["chords"] == sorted(body.id for body in bodies)
-    assert "2 chords had a retried member" in done.stderr
+    assert "2 chords have already failed" in done.stderr
 
 
 def test_two_copies_of_a_compressed_call_are_retried_once(

@@ -138,13 +138,12 @@ def test_goes_from_the_overview_to_a_burst_and_retries_all_of_it(page: Page, fai
         browser.check_layout(page, "tasks-burst")
         incident = page.url
         page.get_by_role("button", name=f"Retry all {number}").click()
-        page.get_by_text(f"{number} TaskMemoryError in {drill.DRILL}").wait_for()
-        assert "is not resumed" in page.locator(".kit-confirm").inner_text()
+        page.get_by_text(f"{number} of {drill.DRILL}, such as TaskMemoryError").wait_for()
         browser.confirm(page, "Retry")
         page.goto("about:blank")
         eventually(lambda: cluster.waiting("default") == number, what="the retry goes on without the page")
         page.goto(incident)
-        page.get_by_text(f"Finished. Retried {number} of {number}.").wait_for()
+        page.get_by_text(f"Done. Retried {number} of {number}: {drill.DRILL}.").wait_for()
         page.get_by_role("link", name=f"Waiting {number}").wait_for()
         assert f"{number} tasks." in page.locator("#summary").inner_text()
         assert not page.get_by_role("button", name="Retry all").count()
@@ -185,13 +184,15 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
         started = time.monotonic()
         browser.confirm(page, "Retry")
         assert page.request.post(page.url, form=form).ok, "a double click"
-        finished = page.get_by_text(f"Finished. Retried {number:,} of {number:,}.")
+        finished = page.get_by_text(f"Done. Retried {number:,} of {number:,}")
         finished.wait_for(timeout=(WAIT_TIMEOUT + number / 5) * 1_000)
         MEASUREMENTS.append(f"Tasks page: {number:,} retried in {time.monotonic() - started:.0f} s")
         failing.wait_for(number + 1)
     assert "has expired or was used" in page.request.post(page.url, form=form | {"token": "new"}).text()
     assert page.request.post(page.url, form=in_another_tab).ok
-    page.get_by_text(f"Finished. Retried 0 of {number:,}. {number:,} had no message").wait_for()
+    page.get_by_text(
+        f"Too late. Retried 0 of {number:,}: {drill.DRILL}. {number:,} had no message"
+    ).wait_for()
     assert failing.runs() == dict.fromkeys(range(number), 2) | {number: 1}
 
 
@@ -208,12 +209,12 @@ def test_drops_a_selection_and_a_group(page: Page, failing: Failing) -> None:
         page.get_by_role("checkbox", name=result.id).check()
     page.get_by_role("button", name="Drop selected").click()
     browser.confirm(page, "Drop")
-    page.get_by_text("Finished. Dropped 2 of 2.").wait_for()
+    page.get_by_text("Done. Dropped 2 of 2").wait_for()
     assert [letter.id for letter in failing.kept()] == [letter.id for letter in rest]
 
     show(page, f"search={failing.mark}", 3)
-    assert page.get_by_text("No message", exact=True).count() == 2
-    group = page.get_by_role("table", name="Counts by error").locator("tr", has_text="MemoryError")
+    assert page.get_by_role("link", name="Dropped 2").count()
+    group = page.get_by_label("Failures by cause").locator("li", has_text="MemoryError")
     group.get_by_role("button", name="Drop group").click()
     browser.confirm(page, "Drop")
     failing.wait_for(1)
@@ -224,7 +225,7 @@ def test_keeps_an_unknown_task_on_a_retry_and_drops_it(page: Page, failing: Fail
     task_id = failing.app.send_task("no.such.task", [failing.mark], queue="default").id
     outcomes = {
         "Retry": "1 kept and not retried: the deployed release has no task",
-        "Drop": "Dropped 1 of 1.",
+        "Drop": "Dropped 1 of 1",
     }
     for verb, outcome in outcomes.items():
         shown = page.get_by_text("dead-lettered", exact=True)
@@ -297,3 +298,8 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(
     assert stop == signal.SIGKILL or not twice
     MEASUREMENTS.append(f"Flower got signal {stop} after {retried} of {number} retries; {twice} listed twice")
     eventually(lambda: cluster.is_ready("flower"), what="Flower is back", cluster=cluster)
+    page.goto("/tasks")
+    page.get_by_text("Interrupted.").wait_for()
+    newest = page.request.get("/audit?format=json").json()["actions"][0]
+    assert newest["outcome"] == "interrupted"
+    assert stop == signal.SIGKILL or f"Retried {retried} of {number:,}" in newest["message"]

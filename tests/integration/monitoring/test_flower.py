@@ -229,7 +229,7 @@ def test_the_failed_view_shows_an_escaped_error_and_retries_the_task(
     assert page.request.post("/tasks", form={"retry": result.id}).status == 403, "no XSRF token"
     page.get_by_role("button", name="Retry", exact=True).click()
     browser.confirm(page, "Retry")
-    page.get_by_text("Finished. Retried 1 of 1.").wait_for()
+    page.get_by_text("Done. Retried 1 of 1").wait_for()
     eventually(lambda: app.AsyncResult(result.id).date_done not in {None, first}, what="it has run again")
     search(page, cluster, mark, 1)
 
@@ -259,7 +259,7 @@ def test_a_viewer_lists_failures_but_cannot_retry(viewer: httpx.Client, app: Cel
     path = "tasks?state=failed"
     eventually(lambda: result.id in viewer.get(path).text, what="the page lists the failure", every=0.5)
     listing = viewer.get(path).text
-    assert "Counts by error" in listing
+    assert "Failures by cause" in listing
     assert 'method="post"' not in listing
     assert 'href="/kit/kit.css?' in listing
     assert ".kit-table" in viewer.get("kit/kit.css").text
@@ -332,8 +332,7 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     row.get_by_role("button", name="Run now").click()
     form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
     browser.confirm(page, "Run now")
-    task_id = page.get_by_role("status").inner_text().split()[-1].rstrip(".")
-    page.goto("/healthcheck")  # it does not update itself, so it cannot take the next outcome
+    task_id = page.get_by_role("status").inner_text().partition(" as task ")[2].partition(".")[0]
     again = page.request.post("/schedule", form=form | {"confirmed": "yes"})
     assert f"as task {task_id}." in again.text(), "a double click sends no second task"
     assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"
@@ -414,7 +413,7 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         page.get_by_role("button", name="Terminate").click()
         browser.confirm(page, "Terminate")
         shows(page, body, "ChordError")
-        shows(page, body, "2 of 100 members failed.")
+        shows(page, body, "1 of 100 members failed. Revoked: 1 of 100 members.")
     finally:
         session.operator_app(cluster.model).control.revoke(held, terminate=True)
 

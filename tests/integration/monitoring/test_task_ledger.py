@@ -80,7 +80,7 @@ class Ledger:
                 self.call(views, way, **options).delay()
             revoked.append(self.call("REVOKED", countdown=HOUR).delay().id)
             (self.call("SUCCESS") | self.call("SUCCESS")).delay()
-            (self.call("FAILURE", "fail") | self.call("FAILURE")).delay()
+            (self.call("FAILURE", "fail") | self.call("SKIPPED")).delay()
             chord([self.call("SUCCESS"), self.call("SUCCESS")], self.call("SUCCESS"), app=self.app).delay()
         self.control.revoke(revoked)
 

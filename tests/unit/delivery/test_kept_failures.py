@@ -109,7 +109,7 @@ def test_a_drop_on_the_page_can_be_undone(commands: Commands) -> None:
     job = commands.job(*ids[1:], is_retry=False)
     assert kept(commands) == ids[:1]
     (path,) = (commands.model.state_dir / "dropped").iterdir()
-    assert f"Saved in {path}" in job.progress()["text"]
+    assert f"Saved in {path}" in job.result().message
     assert path.stat().st_mode & 0o777 == 0o600
     dump.load(commands.model, path, "", str)
     assert kept(commands) == ids
@@ -122,8 +122,7 @@ def test_a_retry_keeps_a_revoked_task_and_says_why(live: LiveCluster, commands: 
     with session.store(commands.model) as store:
         revokes.add(revokes.entries([task_id if by == "id" else "batch=stamp"]), store)
     assert (
-        "1 kept and not retried: the task is revoked"
-        in commands.job(task_id, is_retry=True).progress()["text"]
+        "1 kept and not retried: the task is revoked" in commands.job(task_id, is_retry=True).result().message
     )
     with pytest.raises(UnknownTaskError, match="1 x the task is revoked"):
         dead_letters.replay(commands.model, Selection(), force=True, report=str)
@@ -136,6 +135,6 @@ def test_a_retry_on_the_page_keeps_a_task_that_the_release_lacks(
     live.write_files({"succeed": None})
     session.note_tasks(commands.model)
     ids = [commands.put(DEAD_LETTERS, task, **DEATH) for task in ("removed", "succeed")]
-    text = commands.job(*ids, is_retry=True).progress()["text"]
-    assert "Retried 1 of 2. 1 kept and not retried: the deployed release has no task 'removed'" in text
+    text = commands.job(*ids, is_retry=True).result().message
+    assert "1 kept and not retried: the deployed release has no task 'removed'" in text
     assert (kept(commands), live.waiting(QUEUE)) == (ids[:1], 1)

@@ -19,7 +19,7 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-from clusterkit.runtime.monitor.queues.pausing import obstacle, save, sync_pauses
+from clusterkit.runtime.monitor.queues.pausing import obstacle, result, save, sync_pauses
 from clusterkit.runtime.util.suggest import did_you_mean
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.actions import Result
     from clusterkit.runtime.contract.pauses import Pause
     from clusterkit.runtime.contract.replies import PauseState
 
@@ -60,6 +61,11 @@ class Outcome:
     changed: bool
     pause: Pause | None
     nodes: tuple[NodeState, ...]
+
+    def result(self) -> Result:
+        """Return this outcome as the pages and the audit log have it."""
+        problems = {node.node: node.problem for node in self.nodes}
+        return result(self.queue, self.pause, problems, paused=self.paused, changed=self.changed)
 
     def raise_if_unconfirmed(self, cluster: Cluster) -> None:
         """Raise `ClusterUnhealthyError` if any worker node has not confirmed the queue's pause or resume."""

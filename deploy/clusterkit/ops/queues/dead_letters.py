@@ -28,6 +28,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract import masking, pauses
+from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
+    from clusterkit.runtime.monitor.queues.replay import OnTask
 
 _REPORT_EVERY: Final = 100
 #: The most messages that are read for the report of a release, which an operator may be waiting for.
@@ -226,15 +228,21 @@ def survey(
     return surveyed
 
 
-def replay(
-    cluster: Cluster, selection: Selection, *, to: str = "", force: bool = False, report: Report
+def replay(  # noqa: PLR0913 - options by name
+    cluster: Cluster,
+    selection: Selection,
+    *,
+    to: str = "",
+    force: bool = False,
+    report: Report,
+    on_task: OnTask = lambda *_: None,
 ) -> Replayed:
     """Republish the matching dead letters to their original queues, or to ``to``.
 
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
     message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
-    skipped unless ``to`` is set. Revoked tasks are always skipped.
+    skipped unless ``to`` is set. Revoked tasks are always skipped. ``on_task`` is told each outcome.
 
     Raises:
         BadInputError: the target queue is internal or missing.
@@ -270,15 +278,21 @@ def replay(
                         next_step="run the same command to resume",
                     )
                 if _is_selected(dead, selection, surveyed):
-                    results.replay(dead, destination, publisher, reader, replayed)
+                    on_task(dead.id, results.replay(dead, destination, publisher, reader, replayed))
                     report(f"{replayed.number} of {surveyed.matched} retried")
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _AllSkippedError(replayed.left, selection.source)
     return replayed
 
 
-def replay_each(
-    cluster: Cluster, selections: Sequence[Selection], *, to: str, force: bool, report: Report
+def replay_each(  # noqa: PLR0913 - those of `replay`
+    cluster: Cluster,
+    selections: Sequence[Selection],
+    *,
+    to: str,
+    force: bool,
+    report: Report,
+    on_task: OnTask,
 ) -> Replayed:
     """`replay` each of the ``selections``, and return the sum of the results.
 
@@ -288,7 +302,7 @@ def replay_each(
     total, refusal = Replayed(), None
     for selection in selections:
         try:
-            done = replay(cluster, selection, to=to, force=force, report=report)
+            done = replay(cluster, selection, to=to, force=force, report=report, on_task=on_task)
         except _AllSkippedError as error:
             refusal, done = refusal or error, Replayed(left=error.reasons)
         total = Replayed(
@@ -338,7 +352,15 @@ def _is_selected(dead: DeadLetter, selection: Selection, found: Survey) -> bool:
     return selection.matches(dead) and (not selection.names or dead.name in found.names)
 
 
-def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, report: Report) -> int:
+def drop(  # noqa: PLR0913 - an option by name
+    cluster: Cluster,
+    selection: Selection,
+    found: Survey,
+    path: Path,
+    report: Report,
+    *,
+    on_task: OnTask = lambda *_: None,
+) -> int:
     """Save the matching dead letters to ``path``, remove them from the queue, and return their number.
 
     ``found`` is the result of `survey` for the same selection. `clusterkit queue load` restores the messages.
@@ -360,7 +382,8 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
             selected = (dead.message for dead in letters if _is_selected(dead, selection, found))
             # The operator did not confirm dropping messages that arrived after the survey.
             confirmed = (message for number, message in enumerate(selected) if number < found.matched)
-            for number, _ in enumerate(dump_file.drop(confirmed, reader, file), 1):
+            for number, message in enumerate(dump_file.drop(confirmed, reader, file), 1):
+                on_task(DeadLetter.of(message).id, Outcome.DONE)
                 report(f"{number} of {found.matched} dropped")
     except (BadInputError, ClusterUnreachableError) as error:
         if not (file and file.count):

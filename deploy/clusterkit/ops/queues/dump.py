@@ -25,10 +25,12 @@ from clusterkit.ops.queues.transport import (
     interruptible,
 )
 from clusterkit.ops.remote import session
+from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY, DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
+from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
-    from clusterkit.runtime.monitor.queues.replay import Report
+    from clusterkit.runtime.monitor.queues.replay import OnTask, Report
 
 #: The number of messages to sync to disk before acknowledging them.
 _BATCH: Final = 500
@@ -182,10 +184,19 @@ class Loaded:
     """Whether the dump had finished. If not, the file's last messages may also be in the original queue."""
 
 
-def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: bool = False) -> Loaded:
+def load(  # noqa: PLR0913 - options by name
+    cluster: Cluster,
+    path: Path,
+    queue: str,
+    report: Report,
+    *,
+    force: bool = False,
+    on_task: OnTask = lambda *_: None,
+) -> Loaded:
     """Publish the messages in ``path``, with confirms, to ``queue`` (default: their original queue).
 
-    A delayed task waits for the rest of its delay, and is queued at once if it is overdue.
+    A delayed task waits for the rest of its delay, and is queued at once if it is overdue. ``on_task`` is
+    told of each failed task or dead letter that is restored.
 
     Progress is saved next to the file, so a rerun resumes. Killing the command can duplicate one message. A
     power failure can duplicate the messages that were published just before the failure.
@@ -237,6 +248,8 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
                 delay = max(math.ceil(copy.headers.pop(_DUE) - time.time()), 0) if is_delayed else 0
                 target = message.routing_key if is_delayed and not chosen else queue
                 publisher.move(copy, target, partial(progress.keep, number), delay=delay)
+                if summary.queue in {FAILED, DEAD_LETTERS}:
+                    on_task(DeadLetter.of(message).id, Outcome.DONE)
                 report(f"{number} of {summary.messages} messages")
     return Loaded(queue, summary.messages - before, before, summary.complete)
 

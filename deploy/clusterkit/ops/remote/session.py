@@ -126,14 +126,19 @@ def describe_task(cluster: Cluster, task_id: str) -> Description:
 
     Raises:
         BadInputError: several ids start with ``task_id``.
-        ClusterUnreachableError: the result store does not answer.
+        ClusterUnreachableError: neither the result store nor Flower answers.
     """
     from clusterkit.ops.remote import pages
     from clusterkit.runtime.monitor import task_info
 
-    with store(cluster) as client:
-        whole = task_info.whole_id(client, task_id)
-        task = task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
+    try:
+        with store(cluster) as client:
+            whole = task_info.whole_id(client, task_id)
+            task = task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
+    except ClusterUnreachableError:
+        with contextlib.suppress(ClusterUnreachableError):
+            return pages.task(cluster, task_id)
+        raise
     try:
         return pages.task(cluster, whole)
     except ClusterUnreachableError as error:

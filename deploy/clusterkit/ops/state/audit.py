@@ -16,6 +16,7 @@ import os
 import re
 import shlex
 import socket
+import time
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, Literal, Self
@@ -25,7 +26,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.contract import formats, masking
+from clusterkit.runtime.contract import actions, formats, masking
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -72,6 +73,11 @@ class AuditEntry:
     """The hook commands that ran, each with its exit code and output, with secrets masked."""
     id: str = ""
     """Random, so that merging two logs keeps entries that are otherwise equal."""
+    verb: str = ""
+    """With `subject`, `result` and `message`: only of an action on tasks or queues (`contract.actions`)."""
+    subject: str = ""
+    result: str = ""
+    message: str = ""
 
     @classmethod
     def from_json(cls, text: str) -> Self | None:
@@ -90,6 +96,14 @@ class AuditEntry:
     def to_json(self) -> dict[str, Any]:
         """Return the fields as a JSON-serialisable dict."""
         return asdict(self)
+
+    def conclude(self, result: actions.Result) -> None:
+        """Set what the action has achieved."""
+        self.result, self.message = result.outcome.value, " ".join(masking.masked(result.message).split())
+
+    def act(self) -> actions.Act:
+        """Return the record of this action for its tasks."""
+        return actions.Act(self.id, self.verb, self.who, time.time())
 
     def end(self, error: BaseException | None, seconds: float) -> None:
         """Set the outcome, exit code and duration; ``error`` is None on success."""
@@ -243,15 +257,17 @@ def show(cluster: Cluster, found: list[AuditEntry], console: Console) -> None:
     columns = ("when", "who", "command", "outcome", "took", "affected")
     table = new_table(f"Changes to cluster {cluster.name}", *columns, right=("took",), whole=("when", "took"))
     for entry in found:
-        good = entry.outcome in {"ok", "running"}
+        colour = "green" if entry.outcome in {"ok", "running"} else "red"
+        if entry.result in {actions.Outcome.PARTLY, actions.Outcome.LATE}:
+            colour = "yellow"
         outcome = entry.outcome if entry.code in {0, None} else f"{entry.outcome} ({entry.code})"
         changed = ", ".join([*entry.hosts, *([f"release {entry.release}"] if entry.release else [])])
         table.add_row(
             entry.since[:19].replace("T", " "),
             escape(entry.who),
             escape(entry.command),
-            f"[green]{outcome}[/]" if good else f"[red]{outcome}[/]",
+            f"[{colour}]{escape(entry.result or outcome)}[/]",
             "" if entry.seconds is None else f"{entry.seconds:.0f} s",
-            escape(changed),
+            escape(changed or entry.message),
         )
     console.print(table)

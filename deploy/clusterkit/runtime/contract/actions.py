@@ -50,6 +50,11 @@ class Outcome(StrEnum):
         """Whether the action is known to have changed something."""
         return self in {Outcome.DONE, Outcome.PARTLY}
 
+    @property
+    def is_achieved(self) -> bool:
+        """Whether things are now as the action wanted, at least in part."""
+        return self.has_changed or self is Outcome.ALREADY
+
     @classmethod
     def of_parts(cls, parts: Iterable[Outcome]) -> Outcome:
         """Return the outcome of an action on several things, from the outcome of each."""
@@ -112,7 +117,7 @@ class Entry:
     """The equivalent arguments of `clusterkit`, or plain words if there is no command."""
     verb: str = ""
     subject: str = ""
-    """The name of the queue or periodic task, if the action has one."""
+    """The name of the queue or periodic task, or words for the tasks."""
     outcome: Outcome | None = None
     message: str = ""
     seconds: float | None = None
@@ -124,9 +129,9 @@ class Entry:
         """The words under which the outcome is shown."""
         return self.outcome or self.status
 
-    def act(self, outcome: str = "") -> Act:
-        """Return the record of this action for one of its tasks."""
-        return Act(self.id, self.verb, self.who, self.started, outcome)
+    def act(self) -> Act:
+        """Return the record of this action for its tasks."""
+        return Act(self.id, self.verb, self.who, self.started)
 
     def to_line(self) -> str:
         """Return the line of an action on a page."""

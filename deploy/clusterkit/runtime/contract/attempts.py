@@ -183,7 +183,7 @@ class Attempt:
             sent=number(get("published")),
             started=number(get("started")),
             waited=number(get("waited")),
-            links=_parsed_links(own["links"]) if "links" in own else (),
+            links=parsed_links(own["links"]) if "links" in own else (),
         )
         if state is State.RECEIVED:
             attempt.received = at
@@ -236,7 +236,8 @@ def number(value: object) -> float | None:
     return value if isinstance(value, (float, int)) and 0 <= value < _LATEST else None
 
 
-def _parsed_links(values: Any) -> tuple[Link, ...]:
+def parsed_links(values: Any) -> tuple[Link, ...]:
+    """Return the links in an event's ``values``, up to the first invalid one."""
     links = []
     with contextlib.suppress(TypeError, ValueError, KeyError):
         for kind, step_id, name, size, index in values[: MAX_STEPS + 1]:

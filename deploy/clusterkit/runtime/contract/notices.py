@@ -47,3 +47,12 @@ def described(
         "queue": _DELAY_PREFIX.sub("", routing_key or ""),
         "published": get("clusterkit-sent"),
     }
+
+
+def membership(headers: Mapping[str, Any], body: Any) -> dict[str, Any]:
+    """Return the field of `task-sent` that names the group or chord of which the task is a member, if any."""
+    group_id, position = headers.get("group"), headers.get("group_index")
+    embed = body[-1] if isinstance(body, (list, tuple)) and body else None
+    if not group_id or position is None or not isinstance(embed, dict):
+        return {}
+    return {"member": ["chord" if embed.get("chord") else "group", group_id, "", 0, position]}

@@ -43,6 +43,8 @@ class ListedTask(TypedDict):
     seconds: float | None
     is_revocable: bool
     is_retryable: bool
+    is_droppable: bool
+    """Whether the broker should have its message. A revoked task's message cannot be retried."""
 
 
 class Listing(TypedDict):
@@ -88,6 +90,17 @@ class ShownAttempt(TypedDict):
     """Whether the process that had the log lines was killed or died."""
 
 
+class ShownAct(TypedDict):
+    """Something that was done to a task, or its expiry."""
+
+    time: str | None
+    text: str
+    outcome: str
+    """An `actions.Outcome`, if an operator's action has ended with one."""
+    action: str
+    """The id of the entry in the audit log, if there is one."""
+
+
 class Member(TypedDict):
     """A task in a workflow."""
 
@@ -95,10 +108,12 @@ class Member(TypedDict):
     name: str
     state: str
     error: str
+    is_skipped: bool
+    """Whether it never ran, and has the failure of an earlier step."""
 
 
 class Step(Member):
-    """A step of a workflow: a task, a group or a chord's header. A task lacks the last four fields."""
+    """A step of a workflow: a task, a group or a chord's header. A task lacks the last five fields."""
 
     kind: str
     has_task: bool
@@ -106,6 +121,8 @@ class Step(Member):
     label: NotRequired[str]
     counts: NotRequired[dict[str, int]]
     members: NotRequired[list[Member]]
+    unreported: NotRequired[int]
+    """The number of members that the history does not have."""
 
 
 class Description(TypedDict):
@@ -133,8 +150,9 @@ class Description(TypedDict):
     parent: str | None
     children: list[str]
     attempts: list[ShownAttempt]
+    acts: list[ShownAct]
     action: str
-    """What the page offers: "retry", "terminate", "revoke" or nothing."""
+    """What the page offers: "retry", "drop", "terminate", "revoke" or nothing."""
     workflow: list[Step]
     waiting: str
     notes: list[str]

@@ -13,14 +13,15 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State, word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.store_keys import COMMITS, SCAN_COUNT
-from clusterkit.runtime.monitor import task_ids, tracebacks
-from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
+from clusterkit.runtime.monitor import task_acts, task_ids, tracebacks
+from clusterkit.runtime.monitor.history.tasks import DROPPED, HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from redis import Redis
 
+    from clusterkit.runtime.contract.actions import Act
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.contract.task_listing import Description, ListedTask, ShownAttempt, Step
     from clusterkit.runtime.monitor.history import results
@@ -35,14 +36,17 @@ _SIGNS: Final[dict[str, tuple[str, str]]] = {
     **dict.fromkeys((*RETURNING, State.INTERRUPTED), ("↻", "yellow")),
     State.STARTED: ("▸", "blue"),
     State.SUCCESS: ("✓", "green"),
+    **dict.fromkeys(("DROPPED", "SKIPPED"), ("-", "dim")),
 }
-_STATE_NOTES: Final = {
+_STATE_NOTES: Final[dict[str, str]] = {
     State.RECEIVED: "A worker has received this task. It waits for a free slot, a key or a rate limit.",
     State.DEFERRED: "A worker node has postponed this task. Its last attempt says why.",
     State.IGNORED: "The task raised Ignore.",
     State.REPLACED: "The task was replaced. The replacement's last step takes over its ID.",
     State.INTERRUPTED: "Its node restarted before it reported an outcome. The task runs again, unless the"
     " node had already acknowledged the message.",
+    "SKIPPED": "This step never ran, because an earlier step failed. Celery gives it that step's error.",
+    "DROPPED": "This task failed, and its message was moved to a file. clusterkit queue load restores it.",
 }
 _UNMATCHED: Final = (
     "This ID looks shortened, and no task with a record matches it. If this is the whole ID, revoke the task"
@@ -55,9 +59,9 @@ _DOUBTS: Final = {
 }
 
 
-def sign(state: str) -> tuple[str, str]:
-    """Return the symbol and the colour (red, yellow, green, blue or dim) of ``state``."""
-    return _SIGNS.get(state, ("○", "dim"))
+def sign(state: str, label: str = "") -> tuple[str, str]:
+    """Return the symbol and the colour (red, yellow, green, blue or dim) of a ``state`` with ``label``."""
+    return _SIGNS.get(label if state == State.FAILURE and label else state, ("○", "dim"))
 
 
 def arguments(args: str, kwargs: str) -> str:
@@ -86,13 +90,14 @@ def listed(task: Task) -> ListedTask:
         "args": task.args,
         "kwargs": task.kwargs,
         "result": task.current_result,
-        "error": task.current_error,
+        "error": (last.error if last and last.state is state is State.REVOKED else "") or task.current_error,
         "time": iso_time(task.updated) or "",
         "due": _time(task.due) if state in IN_BROKER else None,
         "started": iso_time(last.started) if last else None,
         "seconds": last.runtime if last else None,
         "is_revocable": state not in FINAL and not task.revoked,
-        "is_retryable": task.is_kept,
+        "is_retryable": task.is_kept and not task.revoked,
+        "is_droppable": task.is_kept,
     }
 
 
@@ -111,15 +116,19 @@ def whole_id(store: Redis, text: str) -> str:
     return task_ids.expand(text, (key.decode(errors="replace").removeprefix(prefix) for key in keys))
 
 
-def commit_of(store: Redis, release: str) -> str:
+def commit_of(store: Redis | None, release: str) -> str:
     """Return the Git commit and subject of ``release``, or "" if the deployment has stored none."""
-    if release and isinstance(commit := store.hget(COMMITS, release), bytes):
+    if store is not None and release and isinstance(commit := store.hget(COMMITS, release), bytes):
         return commit.decode(errors="replace")
     return ""
 
 
-def describe(store: Redis, file: ClusterFile, task_id: str, history: History | None = None) -> Description:
+def describe(
+    store: Redis | None, file: ClusterFile, task_id: str, history: History | None = None
+) -> Description:
     """Return what is known about a task. Without a ``history``, that is what its result says.
+
+    Without a ``store``, it is what the history says.
 
     Raises:
         redis.exceptions.RedisError: the result store does not answer.
@@ -134,7 +143,7 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
     if steps and not task.updated:
         task.name = next((step["name"] for step in steps if step["id"] == task_id), "")
         task.stored = State.PENDING
-    (stored,) = results.read(store, [task_id])
+    (stored,) = [results.Result(revoked=task.revoked)] if store is None else results.read(store, [task_id])
     is_unmatched = task_ids.is_short(task_id) and not (
         task.updated or steps or stored.status or stored.damage
     )
@@ -146,8 +155,16 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
     row, attempts = listed(task), _attempts(task, result)
     sent_ids = [child for child in result.children if child != task_id]  # a task sends its own retry
     queue = task.queue or result.queue
-    notes = list(_notes(task, result, file, steps))
-    if queue and task.state not in FINAL:
+    acts = history.acts(task_id) if history else []
+    notes = [*_notes(task, result, file, steps), *_notes_on_revoke(task, acts)]
+    if store is None:
+        notes.append("The result store does not answer, so the result and a recent revoke may be missing.")
+    elif _lacks_result(task, result) and not file.app_backend:
+        notes.append(
+            "The result store has no result: the task ignores its result, or the result was forgotten, was"
+            f" deleted for a retry, or has expired after {file.result_expires / 3_600:g} h."
+        )
+    if store is not None and queue and task.state not in FINAL:
         notes += [f"Its {pause}." for pause in pauses.read(store, [queue]).values()]
     if history and task.updated and task.state in FINAL and not result.status and history.gaps(task.updated):
         notes.append("The history has a later gap, so it is unknown whether the task was sent again.")
@@ -180,6 +197,7 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
         "parent": task.parent_id or (result.parent_id != task_id and result.parent_id) or None,
         "children": (sent_ids or (history.children([task_id])[task_id] if history else []))[:_MAX_CHILDREN],
         "attempts": [_shown(attempt, queue, commit_of(store, attempt.release)) for attempt in attempts],
+        "acts": task_acts.shown(task, acts),
         "action": "" if is_unmatched else _action(task, attempts),
         "workflow": steps,
         "waiting": workflow_steps.waiting(steps),
@@ -188,12 +206,12 @@ def describe(store: Redis, file: ClusterFile, task_id: str, history: History | N
 
 
 def _label(task: Task, state: State) -> str:
-    """Return the word for ``state``: how a pending task waits, or a state that the app has stored."""
+    """Return the word for ``state``: how a pending task waits, an app's own state, or a closure."""
     if state is State.PENDING and task.updated:
         return "DELAYED" if task.is_delayed else "WAITING"
     if state in {State.STARTED, State.IGNORED} and task.stored and task.stored not in states.ALL_STATES:
         return task.stored
-    return state
+    return task.closure or state
 
 
 def _last_seen(task: Task) -> str:
@@ -207,7 +225,8 @@ def _attempts(task: Task, result: results.Result) -> list[Attempt]:
     if last and last.state in HELD and last.state is not task.state:
         last = attempts[-1] = replace(last, state=State.UNKNOWN)
     if result.status != task.stored or task.stored not in states.READY_STATES:
-        return attempts
+        # Without a node, an attempt only says that an earlier step has stopped the workflow.
+        return [attempt for attempt in attempts if attempt.node or attempt.dead or attempt.state not in FINAL]
     if not last or (result.node or last.node, result.sent or last.sent) != (last.node, last.sent):
         attempts.append(Attempt(task.state, result.node, ended=result.done, error=result.error))
     elif not last.ended:
@@ -229,7 +248,7 @@ def _shown(attempt: Attempt, queue: str, commit: str) -> ShownAttempt:
         "release": attempt.release,
         "commit": commit,
         "error": attempt.error,
-        "detail": attempt.detail,
+        "detail": attempt.detail.removeprefix(DROPPED),
         "log": attempt.log,
         "log_lost": attempt.log_lost or (attempt.state is State.INTERRUPTED and bool(attempt.started)),
     }
@@ -237,7 +256,9 @@ def _shown(attempt: Attempt, queue: str, commit: str) -> ShownAttempt:
 
 def _action(task: Task, attempts: list[Attempt]) -> str:
     if task.state in FINAL:
-        return "retry" if task.updated and task.is_kept else ""
+        if not (task.updated and task.is_kept):
+            return ""
+        return "drop" if task.revoked else "retry"
     return "terminate" if any(attempt.state is State.STARTED for attempt in attempts) else "revoke"
 
 
@@ -260,10 +281,6 @@ def _notes(task: Task, result: results.Result, file: ClusterFile, steps: list[St
             state in FINAL and any(attempt.state in HELD for attempt in attempts[:-1])
         ),
         "The app has its own result backend, so results and progress are not shown.": file.app_backend,
-        "The result store has no result: the task ignores its result, or the result was forgotten, was"
-        f" deleted for a retry, or has expired after {file.result_expires / 3_600:g} h.": (
-            state in states.READY_STATES and not (result.status or result.damage or file.app_backend)
-        ),
         "The wait is unknown: the producer does not use clusterkit.": (
             attempts and attempts[-1].started and attempts[-1].waited is None
         ),
@@ -275,12 +292,31 @@ def _notes(task: Task, result: results.Result, file: ClusterFile, steps: list[St
         ),
         "The history does not have its group or chord.": result.group_id and not steps,
         f"At most {MAX_STEPS} steps on each side of this task are shown.": len(steps) > MAX_STEPS,
-        "A revoke is stored, so this task will not start. If it is running, only Terminate stops it, and not"
-        " on the threads and solo pools.": result.revoked and state not in FINAL,
     }
-    if state in _STATE_NOTES:
-        yield _STATE_NOTES[state]
+    if note := _STATE_NOTES.get(task.closure or state):
+        yield note
     yield from (note for note, applies in notes.items() if applies)
+
+
+def _lacks_result(task: Task, result: results.Result) -> bool:
+    """Return whether a node has ended the task, and so should have stored a result."""
+    has_ended = task.state in states.READY_STATES and (task.reported in FINAL or not task.revoked)
+    return has_ended and not (result.status or result.damage)
+
+
+def _notes_on_revoke(task: Task, acts: list[Act]) -> Iterator[str]:
+    if task_acts.is_terminating(task, acts):
+        yield (
+            "This task was told to terminate, and has not ended yet. A prefork node kills it within seconds."
+            " On the threads and solo pools, it runs to its end."
+        )
+    elif task.revoked and task.state not in FINAL:
+        yield (
+            "A revoke is stored, so this task will not start. If it is running, only Terminate stops it, and"
+            " not on the threads and solo pools."
+        )
+    elif task.revoked and task.is_kept:
+        yield "Its ID is revoked, so a worker would discard a retry. Send the task again under a new ID."
 
 
 def _time(seconds: float | None) -> str | None:

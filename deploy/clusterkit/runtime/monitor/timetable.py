@@ -13,6 +13,7 @@ import uuid
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.schedule_keys import ANSWER, LOCK, REPORT, REQUESTS
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -110,6 +111,11 @@ def run(store: Any, name: str, timeout: float = TIMEOUT) -> str:
             f"the schedule has no entry {name!r}. {hint}", next_step="clusterkit schedule list"
         )
     return str(answer["id"])
+
+
+def sent(name: str, task_id: str) -> Result:
+    """Return the result of a `run` that has sent a task."""
+    return Result(Outcome.DONE, f"Sent {name} as task {task_id}.")
 
 
 def relative(moment: str) -> str:

@@ -20,16 +20,20 @@ if TYPE_CHECKING:
 
 #: The members shown of a group.
 SHOWN: Final = 100
-_FAILED: Final = frozenset({State.FAILURE, State.REVOKED})
+_SKIPPED: Final = "SKIPPED"
+_FAILED: Final = frozenset({State.FAILURE, State.REVOKED, _SKIPPED})
 #: The error that Celery gives a chord's body when a member has failed.
 _MEMBER_FAILED: Final = re.compile(r"ChordError\(.Dependency ")
 
 
-def around(history: History, store: Redis, task: Task) -> list[Step]:
-    """Return the steps before and after ``task``, in order. Each is a task or a group."""
+def around(history: History, store: Redis | None, task: Task) -> list[Step]:
+    """Return the steps before and after ``task``, in order. Each is a task or a group.
+
+    Without a ``store``, they have the states in the history.
+    """
     own = Link("task", task.id, task.name)
     earlier, rest = _split(history, own)
-    later = task.links or rest[1:]  # until a node receives a step, only an earlier step has its links
+    later = max(task.links, tuple(rest[1:]), key=len)  # until a node receives a step, an earlier one has them
     group = later[0][:2] if later and later[0].position is not None else None
     links = list(later) if group and not earlier else [*earlier, rest[0] if rest else own, *later]
     if links == [own]:
@@ -69,27 +73,41 @@ def _unsent(link: Link) -> Task:
     return Task(link.id, link.name, stored=State.PENDING)
 
 
-def _members(history: History, store: Redis, tasks: Sequence[Task]) -> list[Member]:
-    results.refresh(store, tasks, history.gaps())
+def _members(history: History, store: Redis | None, tasks: Sequence[Task]) -> list[Member]:
+    if store is not None:
+        results.refresh(store, tasks, history.gaps())
     return [
-        {"id": task.id, "name": task.name, "state": task.state, "error": task.current_error} for task in tasks
+        {
+            "id": task.id,
+            "name": task.name,
+            "state": task.state,
+            "error": task.current_error,
+            "is_skipped": task.closure == _SKIPPED,
+        }
+        for task in tasks
     ]
 
 
-def _group(history: History, store: Redis, link: Link, last_step: Link | None, *, has_task: bool) -> Step:
+def _counted_as(task: Task) -> str:
+    return _SKIPPED if task.closure == _SKIPPED else task.state
+
+
+def _group(
+    history: History, store: Redis | None, link: Link, last_step: Link | None, *, has_task: bool
+) -> Step:
     """Count a group's members by state, and list the first: failed, then unfinished, then succeeded."""
     tasks = history.members(link.kind, link.id, SHOWN)
     counts = Counter(history.member_counts(link.kind, link.id))
-    counts.subtract(task.state for task in tasks)
-    positions = {task.links[0].position for task in tasks}
+    counts.subtract(map(_counted_as, tasks))
     if last_step and not ((known := history.task(last_step.id)) and known.links):
         tasks.append(known or _unsent(last_step))  # the member is a chain, which has not got this far
-        positions.add(link.position)
     members = _members(history, store, tasks)
     members.sort(key=lambda member: (member["state"] not in _FAILED, member["state"] == State.SUCCESS))
-    counts = Counter(State(member["state"]) for member in members) + counts
-    size = link.size
-    if link.kind == "chord":  # Celery deletes these keys when the last member has finished
+    counts = Counter(map(_counted_as, tasks)) + counts
+    size, reported = link.size, counts.total()
+    if (
+        link.kind == "chord" and store is not None
+    ):  # Celery deletes these keys when the last member has finished
         prefix = f"celery-taskset-meta-{link.id}"
         sizes = cast("list[bytes | None]", store.mget([f"{prefix}.s", f"{prefix}.t"]))
         size = max(sum(int(part or 0) for part in sizes) if sizes[0] else 0, size)
@@ -97,7 +115,7 @@ def _group(history: History, store: Redis, link: Link, last_step: Link | None, *
         counts += Counter({State.UNKNOWN: min(unseen, size - counts.total())})
     counts += Counter({State.PENDING: size - counts.total()})
     # Nothing records the size of a plain group that a producer sends. A member's position can reveal gaps.
-    is_exact = size or (link.kind == "chord" and positions == set(range(counts.total() or 1)))
+    is_exact = size or (link.kind == "chord" and history.has_each_position(link.kind, link.id))
     state = next(iter(counts), State.PENDING) if len(counts) <= 1 else State.STARTED
     names = dict.fromkeys(member["name"] for member in members if member["name"])
     return {
@@ -107,10 +125,12 @@ def _group(history: History, store: Redis, link: Link, last_step: Link | None, *
         "name": ", ".join(list(names)[:3]),
         "state": State.FAILURE if counts.keys() & _FAILED else state,
         "error": "",
+        "is_skipped": counts.keys() == {_SKIPPED},
         "size": counts.total(),
         "label": f"{link.kind} of {'' if is_exact else 'at least '}{counts.total():,}",
-        "counts": {state.value: count for state, count in counts.items()},
+        "counts": {str(state): count for state, count in counts.items()},
         "members": members[:SHOWN],
+        "unreported": counts.total() - reported,
     }
 
 
@@ -131,12 +151,15 @@ def waiting(steps: Sequence[Step]) -> str:
             )
     for step in (*failed, *(step for step in steps[reached:] if step["state"] != State.SUCCESS)):
         if step["kind"] == "task":
-            return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({word(step['state'])})."
+            state = _SKIPPED if step["is_skipped"] else word(step["state"])
+            return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({state})."
         lost = sum(count for state, count in step["counts"].items() if state in _FAILED)
+        revoked = step["counts"].get(State.REVOKED, 0)
         unknown, total = step["counts"].get(State.UNKNOWN, 0), f"{step['size']:,} members"
         left = step["size"] - lost - unknown - step["counts"].get(State.SUCCESS, 0)
         sentences = {
-            f"{lost:,} of {total} failed.": lost,
+            f"{lost - revoked:,} of {total} failed.": lost - revoked,
+            f"Revoked: {revoked:,} of {total}.": revoked,
             f"The state of {unknown:,} of {total} is unknown.": unknown,
             f"Waiting for {left:,} of {total}.": left,
         }

@@ -6,7 +6,6 @@ import itertools
 import threading
 import time
 import uuid
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -53,7 +52,6 @@ class Monitor:
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
     counts: list[dict[str, int]] = field(default_factory=list)
     """The broker's answer at each of the next looks."""
-    dropped: deque[str] = field(default_factory=deque)
 
     def backlog(self) -> dict[str, int]:
         return self.counts.pop(0) if self.counts else {}
@@ -399,6 +397,12 @@ def test_members_that_finished_without_events_are_unknown(monitor: Monitor) -> N
 def test_does_not_guess_the_size_of_a_finished_chord_with_missing_members(monitor: Monitor) -> None:
     monitor.record(member("closed", 99, State.SUCCESS))
     assert monitor.describe("closed-body")["workflow"][0]["label"] == "chord of at least 1"
+
+
+def test_knows_the_size_of_a_finished_chord_with_more_members_than_it_shows(monitor: Monitor) -> None:
+    monitor.record(*(member("large", number, State.SUCCESS) for number in range(121)))
+    step = monitor.describe("large-body")["workflow"][0]
+    assert (step["label"], len(step["members"]), step["unreported"]) == ("chord of 121", 100, 0)
 
 
 @pytest.mark.parametrize("app_backend", [False, True])

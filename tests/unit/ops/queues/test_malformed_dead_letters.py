@@ -19,7 +19,8 @@ from hypothesis import HealthCheck, given, settings
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.queues import files
 from clusterkit.runtime.contract.headers import DEATHS, FAILURE, PRIORITY
-from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Groups, Selection
+from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Selection
+from clusterkit.runtime.monitor.queues.failure_groups import Groups
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import Destination, Results
 from tests.support.inputs import malformed_messages

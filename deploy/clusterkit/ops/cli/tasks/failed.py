@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import json
+import sys
 import time
-from collections import deque
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +15,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_ids
@@ -21,16 +23,16 @@ from clusterkit.runtime.monitor.queues.dead_message import (
     DEAD,
     FAILURES,
     HIDDEN,
-    Groups,
     Reason,
     Selection,
     Source,
     readable,
 )
+from clusterkit.runtime.monitor.queues.failure_groups import Groups
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from datetime import datetime
 
     from clusterkit.ops.inventory.model import Cluster
@@ -81,7 +83,7 @@ def list_failed(
     redact: Redact = False,
     as_json: Json = False,
 ) -> None:
-    """Count failed tasks or dead letters by error, and list the newest.
+    """Count failed tasks or dead letters by cause, and list the newest.
 
     A failed task raised an exception. A dead letter is a message that expired or could not be run.
     No message is removed, even if the command is killed.
@@ -99,14 +101,20 @@ def list_failed(
     loaded, selection = _select(cluster, wanted.between(since, until), dead=dead)
     source, totals = selection.source, list[int]()
     gap = _warn_of_gap(loaded, source)
-    groups, newest = Groups(), deque[dict[str, Any]](maxlen=limit or None)
-    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
-        groups.add(failed)
-        newest.appendleft(failed.to_json(redact=redact))
+    groups = Groups()
+
+    def counted_rows() -> Iterator[tuple[tuple[str, int], dict[str, Any]]]:
+        for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
+            groups.add(failed)
+            row = failed.to_json(redact=redact)
+            yield (row["time"], groups.total), row
+
+    # By time, because a restored message is at the end of its queue.
+    newest = [row for _, row in heapq.nlargest(limit or sys.maxsize, counted_rows())]
     rows = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
     if as_json:
         counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
-        print_json({"groups": rows, "failed": list(newest), **counts} | ({"incomplete": gap} if gap else {}))
+        print_json({"groups": rows, "failed": newest, **counts} | ({"incomplete": gap} if gap else {}))
         return
     if newest:
         _print_table(("count", "kind", "task", "last", "error"), rows, source)
@@ -222,9 +230,9 @@ def retry(
       clusterkit failed retry --release 1f0c2a9b7d3e
       clusterkit failed retry --dead --all --to default
     """
+    from clusterkit.ops.cli.tasks.reporting import reported
     from clusterkit.ops.queues import dead_letters
-    from clusterkit.ops.state.lock import audited
-    from clusterkit.runtime.monitor.queues.replay import CHORDS_STAY_FAILED
+    from clusterkit.runtime.monitor.queues import chord_outlook
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
@@ -235,20 +243,25 @@ def retry(
         periods = _periods(loaded, release)
         selections = [replace(selection, source=source, periods=periods) for source in (FAILURES, DEAD)]
     title = f"cluster {loaded.name}: retry {selection.source.noun}s"
-    with audited(loaded), single_phase(title, "Retry") as doing:
-        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing)
+    with reported(loaded, "retry") as (entry, on_task), single_phase(title, "Retry") as doing:
+        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing, on_task=on_task)
+        entry.conclude(done.result(f"Retried {counted(done.number, selection.source.noun)}."))
     for pause in dead_letters.pauses_of(loaded, done.queues):
         _warn(f"the tasks will wait, because {pause}")
     if done.chords:
         show = loaded.command("task show", min(done.chords))
-        chords = counted(len(done.chords), "chord")
-        _warn(f"{chords} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
+        chords = " ".join(chord_outlook.sentences(done.chords.values()))
+        _warn(f"{chords} See {show}; --json lists all their callbacks")
     if every and selections[-1].source == FAILURES and (number := dead_letters.count(loaded)):
         # They include the failed tasks that did not fit in their queue.
         _warn(f"{counted(number, 'dead letter')} not retried; see {loaded.command(DEAD.command('list'))}")
     if as_json:
         counts = {"retried": done.number, "queues": dict(done.queues), "left": dict(done.left)}
-        print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})
+        still_open = [
+            chord for chord, outlook in done.chords.items() if outlook is chord_outlook.Outlook.OPEN
+        ]
+        chord_ids = {"chords": sorted(done.chords), "open_chords": sorted(still_open)}
+        print_json(counts | {"succeeded": done.succeeded, **chord_ids, "result": entry.result})
     else:
         _show_replayed(done, _UNKNOWN if gap else f"no {selection.source.noun}s match")
 
@@ -303,8 +316,8 @@ def drop(
       clusterkit failed drop --error ValueError --until 7d --yes
       clusterkit failed drop --reason expired
     """
+    from clusterkit.ops.cli.tasks.reporting import reported
     from clusterkit.ops.queues import dead_letters
-    from clusterkit.ops.state.lock import audited
     from clusterkit.runtime.monitor.queues import dump_file
 
     ids = tuple(names or ())
@@ -316,13 +329,15 @@ def drop(
     if surveyed.matched:
         _confirm_drop(loaded, surveyed, source, yes=yes)
     path = dump_file.new_drop(loaded.state_dir)
-    dropped = 0
+    dropped, outcome = 0, Outcome.ALREADY
     if surveyed.matched:
         title = f"cluster {loaded.name}: drop {source.noun}s"
-        with audited(loaded), single_phase(title, "Drop") as doing:
-            dropped = dead_letters.drop(loaded, selection, surveyed, path, doing)
+        with reported(loaded, "drop") as (entry, on_task), single_phase(title, "Drop") as doing:
+            dropped = dead_letters.drop(loaded, selection, surveyed, path, doing, on_task=on_task)
+            outcome = Outcome.DONE if dropped else Outcome.LATE
+            entry.conclude(Result(outcome, f"Dropped {counted(dropped, source.noun)} into {path}."))
     if as_json:
-        print_json({"dropped": dropped, "file": str(path) if dropped else None})
+        print_json({"dropped": dropped, "file": str(path) if dropped else None, "result": outcome.value})
     elif dropped:
         print_line(
             f"{dropped} dropped and saved in {path}. To restore them: {loaded.command('queue load', path)}"

@@ -37,12 +37,13 @@ def pause(
       clusterkit queue pause io --reason "the partner's API is down"
     """
     from clusterkit.ops.operations import pause
-    from clusterkit.ops.state.lock import audited
+    from clusterkit.ops.remote.actions import recorded
 
     loaded = load_deployed(cluster, containers=True)
-    with audited(loaded):
+    with recorded(loaded, "pause", queue) as entry:
         with single_phase(f"cluster {loaded.name}: pause queue {queue}", "Pause") as doing:
             outcome = pause.pause(loaded, queue, reason, doing, timeout)
+        entry.conclude(outcome.result())
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)
 
@@ -63,12 +64,13 @@ def resume(
       clusterkit queue resume io
     """
     from clusterkit.ops.operations import pause
-    from clusterkit.ops.state.lock import audited
+    from clusterkit.ops.remote.actions import recorded
 
     loaded = load_deployed(cluster, containers=True)
-    with audited(loaded):
+    with recorded(loaded, "resume", queue) as entry:
         with single_phase(f"cluster {loaded.name}: resume queue {queue}", "Resume") as doing:
             outcome = pause.resume(loaded, queue, doing, timeout)
+        entry.conclude(outcome.result())
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)
 

@@ -12,6 +12,7 @@ from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_de
 from clusterkit.ops.cli.tasks import pause
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.util.plurals import counted
 
@@ -114,13 +115,16 @@ def load_file(
       clusterkit queue load cpu.jsonl
       clusterkit queue load cpu.jsonl --queue io
     """
+    from clusterkit.ops.cli.tasks.reporting import reported
     from clusterkit.ops.queues import dump
-    from clusterkit.ops.state.lock import audited
 
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
-    with audited(loaded), single_phase(title, "Load") as doing:
-        done = dump.load(loaded, file, queue, doing, force=force)
+    with reported(loaded, "restore") as (entry, on_task), single_phase(title, "Load") as doing:
+        done = dump.load(loaded, file, queue, doing, force=force, on_task=on_task)
+        entry.conclude(
+            Result(Outcome.DONE, f"Published {counted(done.now, 'message')} to queue {done.queue}.")
+        )
     if as_json:
         print_json(
             {"queue": done.queue, "file": str(file), "messages": done.now, "before": done.before}

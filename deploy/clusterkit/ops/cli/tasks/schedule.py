@@ -69,12 +69,13 @@ def run(
       clusterkit schedule run echo-every-minute
     """
     from clusterkit.ops.remote import session
-    from clusterkit.ops.state.lock import audited
+    from clusterkit.ops.remote.actions import recorded
     from clusterkit.runtime.monitor import timetable
 
     loaded = load_deployed(cluster, containers=True)
-    with audited(loaded), session.store(loaded) as store:
+    with recorded(loaded, "run", entry) as action, session.store(loaded) as store:
         task_id = timetable.run(store, entry)
+        action.conclude(timetable.sent(entry, task_id))
     if as_json:
         print_json({"name": entry, "id": task_id})
     else:

@@ -13,6 +13,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
@@ -40,8 +41,8 @@ def search(
     state: Annotated[
         str,
         typer.Option(
-            help="waiting, delayed, retrying, received, running, failed, succeeded, revoked, ignored"
-            " or unknown."
+            help="waiting, delayed, retrying, received, running, failed, dropped, skipped, succeeded,"
+            " revoked, ignored or unknown."
         ),
     ] = "",
     task: Annotated[str, typer.Option(help="Only tasks with this name.")] = "",
@@ -77,7 +78,7 @@ def search(
         lines = call, row["due"] and f"due {timetable.relative(row['due'])}", row["error"][:200]
         table.add_row(
             Text(readable(task_ids.shorten(row["id"]))),
-            Text(readable(word(row["label"])), task_info.sign(row["state"])[1]),
+            Text(readable(word(row["label"])), task_info.sign(row["state"], row["label"])[1]),
             timetable.relative(row["time"]),
             Text(readable(row["queue"])),
             Text("\n".join(readable(line) for line in lines if line)),
@@ -217,7 +218,7 @@ def _progress(progress: Progress) -> str:
 def _line(prefix: str, state: str, *words: str | None, label: str = "", mark: str = "") -> None:
     from clusterkit.runtime.monitor.task_info import sign
 
-    symbol, colour = sign(state)
+    symbol, colour = sign(state, label)
     badge = f"{symbol} {readable(word(label or state))}  "
     text = "  ".join(readable(part) for part in words if part)
     stdout.print(Text.assemble(prefix, (badge, colour), text, (mark, "bold")), soft_wrap=True)
@@ -249,13 +250,17 @@ def _print_attempts(task: Description) -> None:
 def _print(task: Description) -> None:
     def member_line(prefix: str, member: Member) -> None:
         mark = "  ← this task" if member["id"] == task["id"] else ""
-        _line(prefix, member["state"], member["name"], member["id"], member["error"], mark=mark)
+        label = "SKIPPED" if member.get("is_skipped") else ""
+        _line(prefix, member["state"], member["name"], member["id"], member["error"], label=label, mark=mark)
 
     _line("", task["state"], task["name"], task["id"], label=task["label"])
     facts = {**task, "progress": task["progress"] and _progress(task["progress"])}
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "sent", "due", "parent"):
         if facts[name]:
             print_line(f"{name:11}{readable(str(facts[name]))}")
+    for act in task.get("acts", ()):
+        outcome = f" ({act['outcome']})" if act["outcome"] not in {"", Outcome.DONE} else ""
+        print_line(readable(f"action     {act['time'] or 'long ago'}  {act['text']}{outcome}"))
     _print_attempts(task)
     if task["workflow"]:
         print_line(f"workflow   {readable(task['waiting'])}")

@@ -67,7 +67,7 @@ def task_sent(  # noqa: PLR0913
     if "id" in headers and getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
         masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
         fields = notices.described(headers, routing_key, body, is_received=is_received)
-        send(connection, "task-sent", headers["id"], fields)
+        send(connection, "task-sent", headers["id"], {**fields, **notices.membership(headers, body)})
 
 
 def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callable[..., Any]:

@@ -102,6 +102,7 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     settings = flower.urls.settings
     settings["template_loader"] = template.DictLoader(edited_templates(Path(settings["template_path"])))
     site = Site(retry_file, broker_api, broker_ca)
+    site.journal.open()
     site.recorder = recording.start(site.folder / "recorder.json")
     site.recorder.cluster = site
     known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from flower.api import BaseApiHandler
+from flower.api.control import TaskRevoke
 from flower.api.tasks import TaskResult
 from flower.api.workers import ListWorkers
 from flower.utils import search
 from flower.utils.tasks import SORT_KEYS
 from tornado import web
 
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.monitor.flower import jobs
 from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.tasks import VIEWS
 from clusterkit.runtime.monitor.task_info import iso_time
@@ -73,6 +78,14 @@ def flower_fields(task: Task) -> dict[str, object]:
     }
 
 
+def result(status: int) -> Result:
+    """Return the result of a request to Flower's API that has changed something, from its HTTP ``status``."""
+    outcome = Outcome.DONE if status < HTTPStatus.BAD_REQUEST else Outcome.REFUSED
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        outcome = Outcome.INTERRUPTED
+    return Result(outcome, f"Flower's API answered with HTTP {status}.")
+
+
 class _Reader(BaseApiHandler):
     def read(self, *path: str) -> dict[str, object]:
         """Return the answer. This runs outside the event loop."""
@@ -127,6 +140,7 @@ class _TaskList(_Reader):
             name=values["name"],
             node=values["node"],
             state=values["state"].upper(),
+            closed=True,
             since=start,
             received_since=start,
             received_until=self._time("received_end"),
@@ -163,6 +177,17 @@ class _Send(BaseApiHandler):
         )
 
 
+class _Revoke(TaskRevoke):
+    async def post(self, taskid: str) -> None:
+        """Revoke as Flower does, without waiting for the effect. Tell the task's page who has asked."""
+        await super().post(taskid)
+        verb = "terminate" if self.get_argument("terminate", default=False, type=bool) else "revoke"
+        connect = partial(jobs.connected, self.capp, self.gate_site.admin_file)
+        reporter = Reporter(connect, self.gate_entry.act()._replace(verb=verb))
+        reporter.add(taskid, "")
+        await asyncio.to_thread(reporter.flush)
+
+
 class _Result(TaskResult):
     is_restricted = True  # the stored result is not masked
 
@@ -187,6 +212,7 @@ ROUTES: Final = (
     ("/api/task/info/(.*)", _TaskInfo),
     ("/api/task/types", _TaskTypes),
     ("/api/task/(?:apply|async-apply|send-task)/.+", _Send),
+    ("/api/task/revoke/(.+)", _Revoke),
     ("/api/task/result/(.+)", _Result),
     ("/api/workers", _Workers),
 )

@@ -23,16 +23,15 @@ from typing import TYPE_CHECKING, Any, Final
 from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.attempts import number
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.monitor.flower.page import explained
 from clusterkit.runtime.monitor.queues import dump_file
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, DeadLetter, Source
 from clusterkit.runtime.monitor.queues.messages import Publisher, SoleReader, check_delivery_limit, declared
-from clusterkit.runtime.monitor.queues.replay import CHORDS_STAY_FAILED, Destination, Replayed, Results
-from clusterkit.runtime.util.plurals import counted
+from clusterkit.runtime.monitor.queues.replay import Destination, Replayed, Results
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,12 +42,15 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.monitor.history.queries import Kept
     from clusterkit.runtime.monitor.queues.messages import Reader
+    from clusterkit.runtime.monitor.queues.replay import OnTask
 
 logger = logging.getLogger(__name__)
 
 _CONNECT_TIMEOUT: Final = 10.0  # seconds
 #: Seconds by which the history may round the time at which a message was sent.
 _ROUNDING: Final = 1e-5
+#: The most ids or names in a job's entry of the audit log.
+_LISTED: Final = 50
 _acting: Final = threading.Lock()
 
 
@@ -60,6 +62,9 @@ class Job:
     tasks: dict[str, Kept]
     state: Path = field(default_factory=Path.cwd)
     """Flower's state folder, which is its working directory."""
+    subject: str = ""
+    """Names the tasks in the job's message."""
+    on_task: OnTask = lambda *_: None
     seen: set[str] = field(default_factory=set)
     removed: dict[str, str] = field(default_factory=dict)
     """The name of each task that was retried or dropped, by its id."""
@@ -92,8 +97,8 @@ class Job:
         self, source: Source, size: int | None, app: Celery, file: ClusterFile, results: Results
     ) -> None:
         with (
-            _connected(app, file) as connection,
-            _connected(app, file) as publishing,
+            connected(app, file) as connection,
+            connected(app, file) as publishing,
             SoleReader(connection, source.queue, size) as reader,
         ):
             if not self.is_retry:
@@ -104,9 +109,7 @@ class Job:
                 Destination(results.deployed_tasks(), file.queues),
             )
             for dead in self._selected(reader):
-                if results.replay(dead, destination, publisher, reader, self.done):
-                    self.removed[dead.id] = dead.task
-                self.seen.add(dead.id)
+                self._note(dead, results.replay(dead, destination, publisher, reader, self.done))
 
     def _drop(self, reader: Reader, source: Source, file: ClusterFile) -> None:
         """Move the selected messages to a new file."""
@@ -116,8 +119,13 @@ class Job:
             with dump_file.Writer(path, file.cluster, source.queue) as writer:
                 self.saved.append(path)
                 for dead in map(DeadLetter.of, dump_file.drop(chain([first], selected), reader, writer)):
-                    self.removed[dead.id] = dead.task
-                    self.seen.add(dead.id)
+                    self._note(dead, Outcome.DONE)
+
+    def _note(self, dead: DeadLetter, outcome: Outcome) -> None:
+        if outcome is not Outcome.REFUSED:
+            self.removed[dead.id] = dead.task
+        self.seen.add(dead.id)
+        self.on_task(dead.id, outcome)
 
     def _selected(self, reader: Reader) -> Iterator[DeadLetter]:
         for message in reader.messages(reader.ready):
@@ -136,32 +144,34 @@ class Job:
         confirmed, sent = self.tasks[dead.id].sent, number(dead.message.headers.get(SENT))
         return not confirmed or not sent or sent <= confirmed + _ROUNDING
 
-    def progress(self) -> dict[str, Any]:
-        """Return the variables of the job's banner. Any thread may call this."""
-        done, seen, total = self.done, len(self.seen), len(self.tasks)
-        missing = total - seen if self.ended and not self.error else 0
-        counts = {
-            "removed without a retry: already succeeded after a redelivery.": done.succeeded,
-            "had no message in the broker, or only that of a newer failure.": missing,
-            **{f"kept and not retried: {why}.": count for why, count in dict(done.left).items()},
-        }
-        sent = min(sum(dict(done.queues).values()), seen)  # a task can have two messages
-        texts = [f"Retried {sent:,} of {total:,}." if self.is_retry else f"Dropped {seen:,} of {total:,}."]
-        texts += [f"{count:,} {what}" for what, count in counts.items() if count]
-        texts += [f"{counted(len(done.chords), 'chord')} {CHORDS_STAY_FAILED}"] if done.chords else []
-        texts += [
-            f"Saved in {path} on {socket.gethostname()}; clusterkit queue load restores them."
-            for path in tuple(self.saved)
+    def summary(self) -> str:
+        """Return a sentence about the progress. Any thread may call this."""
+        seen = len(self.seen)
+        sent = min(sum(dict(self.done.queues).values()), seen)  # a task can have two messages
+        done = f"Retried {sent:,}" if self.is_retry else f"Dropped {seen:,}"
+        return f"{done} of {len(self.tasks):,}: {self.subject}."
+
+    def result(self) -> Result:
+        """Return the result of a job that has ended."""
+        if self.error and not self.seen:
+            failure = Result.of_error(self.error)
+            return failure._replace(message=f"{self.summary()} {failure.message}")
+        missing = 0 if self.error else len(self.tasks) - len(self.seen)
+        outcome, message, _ = self.done.result(self.summary(), missing)
+        if self.seen and not self.is_retry:
+            outcome = Outcome.of_parts([outcome, Outcome.DONE])
+        host = socket.gethostname()
+        texts = [
+            message,
+            *(f"Saved in {path} on {host}; clusterkit queue load restores them." for path in self.saved),
         ]
-        texts += self.warnings
-        texts += [f"Stopped; the rest are still kept: {explained(self.error)}"] if self.error else []
-        return {
-            "text": " ".join(texts),
-            "share": seen / total,
-            "is_running": not self.ended,
-            "is_ok": seen == total and not (self.error or done.left or self.warnings),
-            "ended": self.ended or None,
-        }
+        texts += [f"Warning: {warning.removesuffix('.')}." for warning in self.warnings]
+        if self.error:
+            outcome = Outcome.INTERRUPTED
+            texts += ["The rest are still kept.", Result.of_error(self.error).message]
+        names = sorted(set(self.removed.values()))[:_LISTED]
+        affected = f"count={len(self.removed)}", *(self.removed if len(self.removed) <= _LISTED else names)
+        return Result(outcome, " ".join(texts), (*affected, *(f"saved={path}" for path in self.saved)))
 
 
 def lengths(app: Celery, file: ClusterFile) -> tuple[int, int] | None:
@@ -169,7 +179,7 @@ def lengths(app: Celery, file: ClusterFile) -> tuple[int, int] | None:
 
     Return None while a queue has a reader, because the broker does not count the messages that it holds.
     """
-    with _connected(app, file) as connection:
+    with connected(app, file) as connection:
         failed, dead = (declared(connection, source.queue) for source in (FAILURES, DEAD))
         connection.close()  # or the broker logs a warning for each view
     return (
@@ -178,7 +188,8 @@ def lengths(app: Celery, file: ClusterFile) -> tuple[int, int] | None:
 
 
 @contextlib.contextmanager
-def _connected(app: Celery, file: ClusterFile) -> Iterator[Connection]:
+def connected(app: Celery, file: ClusterFile) -> Iterator[Connection]:
+    """Connect to the broker as the user of ``file``. Raise `ClusterUnreachableError` for its errors."""
     connection = app.connection_for_write(file.broker_url, heartbeat=0)
     try:
         connecting.connect(connection, _CONNECT_TIMEOUT)

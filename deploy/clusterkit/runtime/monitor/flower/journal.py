@@ -47,6 +47,8 @@ class Journal:
     """Passes the actions on to ``store``, by way of the file ``path``. Any thread may call the methods."""
 
     def __init__(self, store: Redis, path: Path) -> None:
+        #: The Unix time at which this process has ended the actions of the previous one.
+        self.opened = time.time()
         self._store = store
         self._path = path.absolute()
         self._entries: dict[str, Entry] = {}
@@ -59,7 +61,7 @@ class Journal:
         with contextlib.suppress(FileNotFoundError):
             lines = self._path.read_text(encoding="utf-8", errors="replace").splitlines()
             self._unsent = list(filter(Entry.from_line, lines))
-        self._entries = {entry.id: entry for entry in actions.latest(self._unsent)}
+        self._entries = {entry.id: entry for entry in reversed(actions.latest(self._unsent))}
         for entry in list(self._entries.values()):
             if not entry.outcome:
                 self._write(replace(entry, outcome=_STOPPED.outcome, message=_STOPPED.message))
@@ -137,7 +139,7 @@ class Journal:
         draft = self._path.with_suffix(".new")
         try:
             with draft.open("w", encoding="utf-8") as file:
-                file.writelines(f"{line}\n" for line in dict.fromkeys([*running, *self._unsent]))
+                file.writelines(f"{line}\n" for line in dict.fromkeys([*self._unsent, *running]))
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(self._path)

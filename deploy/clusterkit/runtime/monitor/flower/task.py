@@ -6,33 +6,47 @@ import asyncio
 import contextlib
 import time
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from amqp.exceptions import AMQPError
-from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract.attempts import State
-from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-from clusterkit.runtime.monitor import task_ids, task_info, timetable
+from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor import task_ids, task_info
 from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.flower import jobs
+from clusterkit.runtime.monitor.flower.actions import TONES, Action, ActionPage
 from clusterkit.runtime.monitor.flower.api import HISTORY
-from clusterkit.runtime.monitor.flower.page import Action, Page
+from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
+from clusterkit.runtime.monitor.queues.health import list_names
+from clusterkit.runtime.monitor.revoking import Revoker
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from clusterkit.runtime.contract.actions import Entry, Result
     from clusterkit.runtime.contract.task_listing import Description
 
-REVOKE_DETAIL: Final = (
+#: The most tasks that a confirmation or an entry of the audit log lists.
+LISTED: Final = 50
+#: Seconds to wait until the history has an action, so that the lists agree with its message.
+_RECORDING: Final = 5.0
+_REVOKE_DETAIL: Final = (
     "Workers discard a revoked task instead of starting it, which fails its chord. A task that is already"
     " running continues. This cannot be undone."
 )
+_TERMINATE_DETAIL: Final = (
+    "The task is killed if its pool allows that, and is not retried. It may leave work half done."
+)
 
 
-class TaskView(Page):
+class TaskView(ActionPage):
     """A page that shows tasks of the history, and revokes them."""
 
-    sign = staticmethod(task_info.sign)
-    relative = staticmethod(timetable.relative)
+    sign, tones = staticmethod(task_info.sign), TONES
 
     @staticmethod
     def age(started: str) -> str:
@@ -43,30 +57,50 @@ class TaskView(Page):
         """Return the ids of the tasks that the form acts on."""
         return list(path)
 
-    def calls(self, ids: list[str]) -> tuple[str, ...]:
-        """Return a line that identifies each task, for a confirmation."""
-        lines = dict(zip(ids, ids, strict=True))
+    def identify(self, ids: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+        """Return words for the tasks in a message, and a line for each of the first in a confirmation."""
+        lines, names = dict(zip(ids[:LISTED], ids, strict=False)), set()
         with contextlib.suppress(HistoryError):
-            for task in filter(None, map(HISTORY.task, ids)):
-                lines[task.id] = f"{task.name} {task_info.arguments(task.args, task.kwargs)} {task.id}"
-        return tuple(lines.values())
+            for task in HISTORY.tasks(ids):
+                names.add(task.name)
+                if task.id in lines:
+                    lines[task.id] = f"{task.name} {task_info.arguments(task.args, task.kwargs)} {task.id}"
+        named = list_names(sorted(filter(None, names)))
+        if len(ids) == 1:
+            return f"{named or 'Task'} {task_ids.shorten(ids[0])}", tuple(lines.values())
+        more = [f"and {len(ids) - LISTED:,} more"] if len(ids) > LISTED else []
+        return counted(len(ids), "task") + (f" of {named}" if named else ""), (*lines.values(), *more)
 
-    async def act(self, *path: str) -> str:
-        """Revoke the selected tasks."""
-        terminate = bool(path and self.get_body_argument("terminate", ""))
-        try:
-            await asyncio.to_thread(self.capp.control.revoke, self.selected(*path), terminate=terminate)
-        except (OSError, AMQPError, OperationalError) as error:
-            raise ClusterUnreachableError(
-                f"the broker is not responding: {error!r}", next_step="check clusterkit cluster status"
-            ) from error
-        return "The revoke was sent to the workers."
+    def revocation(self, ids: Sequence[str], verb: str = "revoke") -> Action:
+        """Describe a revoke, or with that ``verb`` a terminate. This blocks."""
+        subject, items = self.identify(ids)
+        which = "this task" if len(ids) == 1 else f"these {len(ids):,} tasks"
+        command = verb, "task", *(ids if len(ids) <= LISTED else [f"count={len(ids)}"])
+        detail = _REVOKE_DETAIL if verb == "revoke" else _TERMINATE_DETAIL
+        return Action(verb, command, f"{verb.capitalize()} {which}?", detail, subject, items=items)
+
+    def act(self, entry: Entry, *path: str) -> Result:
+        """Revoke or terminate the selected tasks."""
+        revoke = Revoker(self.capp, self.site.store, HISTORY).revoke
+        terminate = entry.verb == "terminate"
+        return self.reported(entry, partial(revoke, self.selected(*path), entry.subject, terminate=terminate))
+
+    def reported(self, entry: Entry, act: Callable[[Reporter], Result]) -> Result:
+        """Return the result of ``act``, once this monitor's history has what it has reported."""
+        with Reporter(partial(jobs.connected, self.capp, self.site.admin_file), entry.act()) as reporter:
+            result = act(reporter)
+        deadline = time.monotonic() + _RECORDING
+        with contextlib.suppress(HistoryError):
+            while not reporter.is_in(HISTORY) and time.monotonic() < deadline:
+                time.sleep(0.1)
+        return result._replace(message=f"{result.message} {reporter.warning}".rstrip())
 
 
 class TaskPage(TaskView):
     """Shows `task_info.describe`. The Tasks page handles the Retry button."""
 
     name, path, is_live = "task", "/task/(.+)", True
+    action_timeout = 5.0  # a terminate can take longer
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the description of the task. A shortened id redirects to the whole id."""
@@ -88,7 +122,10 @@ class TaskPage(TaskView):
         return values if task["id"] == task_id else values | {"redirect": [task["id"]]}
 
     def _describe(self, task_id: str) -> Description:
-        return task_info.describe(self.site.store, self.site.file, task_id, HISTORY)
+        try:
+            return task_info.describe(self.site.store, self.site.file, task_id, HISTORY)
+        except RedisError:
+            return task_info.describe(None, self.site.file, task_id, HISTORY)
 
     def _is_shortened(self, task_id: str) -> bool:
         with contextlib.suppress(HistoryError):
@@ -101,15 +138,8 @@ class TaskPage(TaskView):
             raise BadInputError(
                 f"nothing was revoked, because the ID {path[0]} looks shortened", next_step="use the whole ID"
             )
-        items = await asyncio.to_thread(self.calls, list(path))
-        if self.get_body_argument("terminate", ""):
-            detail = (
-                "The task is killed if its pool allows that, and is not retried. It may leave work half done."
-            )
-            return Action(
-                ("terminate", "task", *path), "Terminate this task?", "Terminate", detail, items=items
-            )
-        return Action(("revoke", "task", *path), "Revoke this task?", "Revoke", REVOKE_DETAIL, items=items)
+        verb = "terminate" if self.get_body_argument("terminate", "") else "revoke"
+        return await asyncio.to_thread(self.revocation, path, verb)
 
 
 def _is_unmatched(task: Description) -> bool:

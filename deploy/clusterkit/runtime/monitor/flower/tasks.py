@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 import re
-import threading
 import time
 import uuid
 from dataclasses import dataclass, field, replace
@@ -18,20 +17,25 @@ from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.flower.actions import Action
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.jobs import Job, lengths
-from clusterkit.runtime.monitor.flower.page import Action
-from clusterkit.runtime.monitor.flower.task import REVOKE_DETAIL, TaskView
+from clusterkit.runtime.monitor.flower.task import TaskView
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
+from clusterkit.runtime.monitor.queues import chord_outlook
 from clusterkit.runtime.monitor.queues.dead_message import Selection
+from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from celery import Celery
 
+    from clusterkit.runtime.contract.actions import Entry, Result
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.contract.task_listing import Gap, Listing
+    from clusterkit.runtime.monitor.history.acts import Reporter
+    from clusterkit.runtime.monitor.history.queries import Kept
 
 #: A key of `tasks.VIEWS` -> the name of its view.
 _VIEWS: Final = {
@@ -42,11 +46,15 @@ _VIEWS: Final = {
     "RECEIVED": "Received",
     "STARTED": "Running",
     "FAILURE": "Failed",
+    "DROPPED": "Dropped",
+    "SKIPPED": "Skipped",
     "SUCCESS": "Succeeded",
     "REVOKED": "Revoked",
     "IGNORED": "Ignored",
     "UNKNOWN": "Unknown",
 }
+#: The views that have a tab even while they are empty.
+_MAIN_VIEWS: Final = ("", "WAITING", "STARTED", "FAILURE")
 #: The filters without a field of their own, which links set -> how the page describes them.
 _LINKED: Final = {
     "worker": "On the node",
@@ -62,15 +70,13 @@ _MAX_LISTED: Final = 1_000
 _MAX_COUNTED, _MAX_IN_VIEW = 100_000, 10_000
 #: The error groups on the page and in a confirmation.
 _GROUPS: Final = 20
-#: Seconds for which a finished job is shown.
-_JOB_SHOWN: Final = 600
+#: The chords that are looked up for a confirmation.
+_MAX_CHORDS: Final = 1_000
 #: The latest jobs that wait for their confirmation, by the form's field `job`, and how many are kept.
 _asked: Final[dict[str, Job]] = {}
 _MAX_ASKED: Final = 10
-_started: Final[list[Job]] = []
 _EFFECTS: Final = {
-    "retry": "Each is sent to its queue once. A chord that has already failed is not resumed: its callback"
-    " and later steps will not run.",
+    "retry": "Each is sent to its queue once.",
     "drop": "Their messages are moved to a file on this host, from which clusterkit queue load can restore"
     " them.",
 }
@@ -80,11 +86,11 @@ class TasksPage(TaskView):
     """Searches the history, and revokes, retries or drops tasks.
 
     The pressed button is named after the action. Its value is a task's id, or empty for the checked tasks.
-    With the field `all`, a retry or drop applies to all matches.
+    With the field `all`, a retry or drop applies to all matches, or to those of the cause `group`.
     """
 
     name, path, is_live = "tasks", "/tasks", True
-    views, linked, most_counted = _VIEWS, _LINKED, _MAX_IN_VIEW
+    views, main_views, linked, most_counted = _VIEWS, _MAIN_VIEWS, _LINKED, _MAX_IN_VIEW
     _job: Job | None = None
 
     @property
@@ -111,10 +117,6 @@ class TasksPage(TaskView):
             "refusal": "",
             "history_error": "",
         }
-        _started[:] = [job for job in _started if not 0 < job.ended < time.time() - _JOB_SHOWN]
-        jobs = [job.progress() for job in _started]
-        values["jobs"] = [job for job in jobs if job["is_running"] or not job["is_ok"] or job is jobs[-1]]
-        values["is_busy"] = any(job["is_running"] for job in jobs)
         try:
             values["names"] = await asyncio.to_thread(HISTORY.names)
             listing, gaps = await asyncio.to_thread(self._listing)
@@ -201,6 +203,7 @@ class TasksPage(TaskView):
         warnings = [gap.warning for gap in gaps]
         try:
             results.refresh(self.site.store, tasks, HISTORY.gaps())
+            results.note_revokes(self.site.store, [task for task in tasks if task.is_kept])
         except RedisError:
             warnings.append("The result store does not answer, so a task may be shown in an earlier state.")
         coverage = HISTORY.coverage()
@@ -263,8 +266,15 @@ class TasksPage(TaskView):
         """Describe the revoke, retry or drop, and its tasks."""
         verb = next((verb for verb in _EFFECTS if verb in self.request.body_arguments), "")
         if verb and self.get_body_argument("confirmed", ""):
-            self.action_timeout, self.late_outcome = 1.0, ""  # the page shows the job's progress
-            return Action(("failed", verb), "", "")
+            self._job = _asked.pop(self.get_body_argument("job", ""), None)
+            if not self._job:
+                raise BadInputError(
+                    "this confirmation has expired or was used", next_step="select the tasks again"
+                )
+            self.action_timeout = 2.0  # the page shows the job's progress
+            return Action(
+                "retry" if self._job.is_retry else "drop", ("failed", verb), subject=self._job.subject
+            )
         if verb:
             try:
                 return await asyncio.to_thread(self._ask, verb)
@@ -273,70 +283,71 @@ class TasksPage(TaskView):
         ids = self.selected()
         if not ids:
             raise BadInputError("no unfinished task is selected", next_step="check the tasks to revoke")
-        question = "Revoke this task?" if len(ids) == 1 else f"Revoke these {len(ids):,} tasks?"
-        items = await asyncio.to_thread(self.calls, ids)
-        return Action(("revoke", "task", *ids), question, "Revoke", REVOKE_DETAIL, items=items)
+        return await asyncio.to_thread(self.revocation, ids)
 
     def _ask(self, verb: str) -> Action:
         """Describe a retry or drop, and fix its tasks, so that it leaves later failures alone."""
         if self.get_body_argument("all", ""):
             wanted = replace(self._filter(), state="FAILURE", kept=True)
-            tasks = HISTORY.kept(wanted, _MAX_COUNTED)
-            items = tuple(
-                f"{group.tasks:,} {group.error_class} in {group.name}"
-                for group in HISTORY.error_groups(wanted, _GROUPS)
-            )
+            if cause := self.get_query_argument("group", ""):  # no filter, so the view stays as it was
+                wanted = replace(wanted, error_class=cause, name=self.get_query_argument("group_name"))
+            tasks, groups = HISTORY.kept(wanted, _MAX_COUNTED), HISTORY.error_groups(wanted, _GROUPS)
+            subject = list_names(sorted({group.name for group in groups}))
+            items = tuple(f"{group.tasks:,} of {group.name}, such as {group.error}" for group in groups)
+            if (others := len(tasks) - sum(group.tasks for group in groups)) > 0:
+                items += (f"and {others:,} with other causes",)
         else:
             ids = self._pressed(verb, "failed")
             matches = {task_id: HISTORY.kept(Filter(text=task_id)).get(task_id) for task_id in ids}
             tasks = {task_id: kept for task_id, kept in matches.items() if kept}
-            items = self.calls(list(tasks))
+            subject, items = self.identify(list(tasks))
         if not tasks:
-            raise BadInputError("no failed task with a kept message is selected", next_step="select some")
+            raise BadInputError(
+                "none of these tasks is failed and has a kept message now",
+                next_step="select tasks in the view Failed",
+            )
         key = uuid.uuid4().hex
-        _asked[key] = Job(verb == "retry", tasks)
+        _asked[key] = Job(verb == "retry", tasks, subject=subject)
         for old in [*_asked][:-_MAX_ASKED]:
             _asked.pop(old, None)
-        detail = f"{_EFFECTS[verb]} Later failures are not affected."
+        details = [_EFFECTS[verb], *(self._chords(tasks) if verb == "retry" else ())]
+        details.append("Later failures are not affected.")
         if len(tasks) == _MAX_COUNTED:
-            detail += " More tasks match; repeat this for the rest."
+            details.append("More tasks match; repeat this for the rest.")
         question = f"{verb.capitalize()} {counted(len(tasks), 'failed task')}?"
         return Action(
-            ("failed", verb), question, verb.capitalize(), detail, fields=(("job", key),), items=items
+            verb, ("failed", verb), question, " ".join(details), fields=(("job", key),), items=items
         )
 
-    async def act(self, *_: str) -> str:
-        """Revoke the tasks, or run the confirmed job in a thread, which outlives the request."""
-        if not _EFFECTS.keys() & self.request.body_arguments:
-            return await super().act()
-        job = self._job = _asked.pop(self.get_body_argument("job", ""), None)
-        if not job:
-            raise BadInputError(
-                "this confirmation has expired or was used", next_step="select the tasks again"
-            )
-        _started.append(job)
-        threading.Thread(
-            target=job.run, args=(self.capp, self.site.admin_file, self.site.broker.query)
-        ).start()
-        while not job.ended:  # noqa: ASYNC110 - an executor's thread would not notice that Flower is stopping
-            await asyncio.sleep(0.1)
-        if not job.is_retry:
-            self.site.dropped.extend(job.removed)
-        await asyncio.to_thread(self.site.forget, _InBroker(self.capp, self.site.admin_file))
-        if job.error:
-            raise job.error
-        if job.done.left and not job.removed:
-            raise BadInputError(f"every selected task was skipped: {'; '.join(job.done.left)}")
-        return ""
+    def _chords(self, tasks: dict[str, Kept]) -> list[str]:
+        """Return what a retry of ``tasks`` does to the chords of which they are members."""
+        chords = {task.chord for task in tasks.values()} - {""}
+        outlooks = [chord_outlook.Outlook.UNKNOWN] * len(chords)
+        if len(chords) <= _MAX_CHORDS:
+            with contextlib.suppress(RedisError):
+                outlooks = [chord_outlook.read(self.site.store, self.site.file, chord) for chord in chords]
+        return chord_outlook.sentences(outlooks)
 
-    def affected(self) -> list[str]:
-        """Return the number of tasks that a job has retried or dropped, their ids or names, and its files."""
-        if not self._job:
-            return []
-        removed = self._job.removed
-        names = sorted(set(removed.values()))[:_PAGE_SIZE]
-        saved = [f"saved={path}" for path in self._job.saved]
-        return [f"count={len(removed)}", *(removed if len(removed) <= _PAGE_SIZE else names), *saved]
+    def act(self, entry: Entry, *_: str) -> Result:
+        """Revoke the tasks, or run the confirmed job."""
+        if not (job := self._job):
+            return super().act(entry)
+
+        def run(reporter: Reporter) -> Result:
+            job.on_task = reporter.add
+            job.run(self.capp, self.site.admin_file, self.site.broker.query)
+            return job.result()
+
+        try:
+            return self.reported(entry, run)
+        finally:
+            self._job = None  # this request stays in memory, and a job can be large
+            self.site.forget(_InBroker(self.capp, self.site.admin_file))
+
+    def progress(self, entry: Entry) -> tuple[str, float | None]:
+        """Return the progress of a job."""
+        job = self._job
+        return (job.summary(), len(job.seen) / len(job.tasks)) if job else super().progress(entry)
 
 
 @dataclass(frozen=True)

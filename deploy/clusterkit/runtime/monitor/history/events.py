@@ -6,8 +6,16 @@ import contextlib
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from clusterkit.runtime.contract import masking
-from clusterkit.runtime.contract.attempts import LONGEST_VALUE, Attempt, number, text
+from clusterkit.runtime.contract import actions, masking
+from clusterkit.runtime.contract.attempts import (
+    LONGEST_VALUE,
+    Attempt,
+    Link,
+    State,
+    number,
+    parsed_links,
+    text,
+)
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
 
@@ -37,6 +45,8 @@ class Sent(NamedTuple):
     task_id: str
     at: float
     call: Call
+    links: tuple[Link, ...] = ()
+    """Only the group or chord of which the task is a member."""
 
 
 class Delivery(NamedTuple):
@@ -51,6 +61,15 @@ class Delivery(NamedTuple):
     traceback: str
     is_unsent: bool
     """Whether this is a later step of a failed workflow, for which there was no message."""
+    revoke: str = ""
+    """Why a revoked task has ended: `revoked`, `terminated` or `expired`."""
+
+
+class Acted(NamedTuple):
+    """An operator's action has concerned these tasks."""
+
+    act: actions.Act
+    task_ids: list[str]
 
 
 class NodeEvent(NamedTuple):
@@ -64,16 +83,19 @@ class NodeEvent(NamedTuple):
 
 def parse(
     event: Mapping[str, object], now: float, *, arguments: bool = True
-) -> Sent | Delivery | NodeEvent | None:
+) -> Sent | Delivery | Acted | NodeEvent | None:
     """Return ``event``, or None if it adds nothing. Without ``arguments``, drop those, results and logs."""
     kind = text(event.get("type"))
     at = number(event.get("timestamp")) or now
     longest = LONGEST_VALUE if arguments else 0
     if kind.startswith("worker-"):
         return NodeEvent(kind, at, text(event.get("hostname")), text(event.get("release")))
+    if kind == actions.EVENT and isinstance(ids := event.get("uuids"), list):
+        action, verb, who, outcome = (text(event.get(name)) for name in ("action", "verb", "who", "outcome"))
+        return Acted(actions.Act(action, verb, who, at, outcome), list(filter(None, map(text, ids))))
     task_id = text(event.get("uuid"))
     if task_id and kind == "task-sent":
-        return Sent(task_id, at, _call(event, longest))
+        return Sent(task_id, at, _call(event, longest), parsed_links([event.get("member")]))
     attempt = Attempt.from_event(event, at)
     if not task_id or not attempt:
         return None
@@ -93,7 +115,12 @@ def parse(
         masking.masked(text(event.get("result"), longest)),
         traceback and masking.masked(without_arguments(traceback)),
         bool(event.get("unsent")),
+        _revoke(event) if attempt.state is State.REVOKED else "",
     )
+
+
+def _revoke(event: Mapping[str, object]) -> str:
+    return next((reason for reason in ("expired", "terminated") if event.get(reason)), "revoked")
 
 
 def _call(event: Mapping[str, object], longest: int) -> Call:

@@ -1,4 +1,4 @@
-"""Converts the history of 1.0.0rc2, which has no `user_version`, into the current file.
+"""Converts older histories. That of 1.0.0rc2 has no `user_version`, and moves into the current file.
 
 The recorder converts a few tasks between two polls, so a large history delays no event. Each step commits its
 position with its rows. The current file may have later events of the same tasks, which are merged.
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import Attempt, State
+from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import MAX_ATTEMPTS, Doubt, Task
 from clusterkit.runtime.monitor.history.writer import ADD_TOTALS
@@ -47,6 +48,22 @@ _UNCHANGED: Final = (
     "parent_id",
 )
 _Record = TypeVar("_Record", Task, Attempt)
+
+
+def add_causes(database: sqlite3.Connection) -> bool:
+    """Give some failures of 1.0.0rc3, which has stored only the error's class, their cause. Return if any."""
+    query = f"""SELECT number, name, error, traceback FROM tasks WHERE number IN (
+        SELECT number FROM tasks INDEXED BY by_error
+        WHERE failed AND NOT instr(error_class, '{causes.SEPARATOR}') LIMIT {10 * _TASKS_PER_STEP}
+    )"""
+    name_of = schema.Rows(database).text
+    changes = [
+        (causes.key(name_of(name), error, traceback), number)
+        for number, name, error, traceback in database.execute(query).fetchall()
+    ]
+    with database:
+        database.executemany("UPDATE tasks SET error_class = ? WHERE number = ?", changes)
+    return bool(changes)
 
 
 class Conversion:

@@ -74,6 +74,7 @@ class Pruner:
                 database.execute("DELETE FROM totals WHERE time <= ?", (oldest_total,))
                 database.execute("UPDATE progress SET since = max(since, ?)", (oldest_total + schema.HOUR,))
             database.execute("UPDATE progress SET since = max(since, ?)", (oldest,))
+            database.execute("DELETE FROM acts WHERE at < ?", (oldest,))
             database.execute("DELETE FROM gaps WHERE until < ?", (oldest,))
 
     def _pages(self, limit: int) -> int:
@@ -114,6 +115,7 @@ class Pruner:
         tasks = {row[0]: from_row(row) for row in rows}
         with self._database as database:
             database.executemany("DELETE FROM tasks WHERE number = ?", [(number,) for number in tasks])
+            database.executemany("DELETE FROM acts WHERE task = ?", [(row[3],) for row in rows])
             newest = max(task.updated for task in tasks.values())
             database.execute("UPDATE progress SET pruned = max(pruned, ?)", (newest,))
             # A deletion makes the word index larger, until all its segments are merged. A negative number

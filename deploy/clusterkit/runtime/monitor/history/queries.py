@@ -13,10 +13,13 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+from clusterkit.runtime.contract.actions import Act
 from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.contract.task_listing import Gap
-from clusterkit.runtime.monitor.history import histogram, schema, text_search
+from clusterkit.runtime.monitor import causes
+from clusterkit.runtime.monitor.history import histogram, schema, selection, text_search
+from clusterkit.runtime.monitor.history.selection import FAILURE, IS_DROPPED, IS_KEPT, IS_SKIPPED
 from clusterkit.runtime.monitor.history.tasks import VIEWS
 
 if TYPE_CHECKING:
@@ -29,30 +32,6 @@ if TYPE_CHECKING:
 MAX_LAG: Final = 30
 #: Seconds after which a query is cancelled. While it runs, SQLite cannot reuse its write-ahead log.
 _TIMEOUT: Final = 10
-#: What a view needs beyond its states.
-_DUE: Final = {"WAITING": "coalesce(due, 0) <= :now", "DELAYED": "due > :now"}
-_FAILURE: Final = schema.CODES[State.FAILURE]
-_CONDITIONS: Final = {
-    **{column: f"{column} = {schema.label(f':{column}')}" for column in ("name", "queue", "node", "release")},
-    "parent_id": "parent_id = :parent_id",
-    "since": "updated >= :since",
-    "until": "updated < :until",
-    "received_since": f"updated + 1.0 * received / {schema.TICKS} >= :received_since",
-    "received_until": f"updated + 1.0 * received / {schema.TICKS} <= :received_until",
-    "error_class": "error_class = :error_class",
-    "rerun": "rerun",
-    "kept": f"""state = {_FAILURE} AND json_extract(details, '$.discarded') IS NULL
-        AND outcome IS NOT {schema.CODES[State.IGNORED]}
-        AND (outcome IS NOT {_FAILURE} OR node != '' OR json_extract(details, '$.dead'))""",
-    "failed_since": "failed >= :failed_since",
-    # Of an earlier attempt, value 0 is the outcome and value 6 the end.
-    "failed_until": f"""(failed < :failed_until OR EXISTS (
-        SELECT 1 FROM (
-            SELECT updated + 1.0 * json_extract(value, '$[6]') / {schema.TICKS} AS at
-            FROM json_each(earlier) WHERE json_extract(value, '$[0]') = {_FAILURE}
-        ) WHERE at >= coalesce(:failed_since, 0) AND at < :failed_until
-    ))""",
-}
 _LINKED: Final = "steps CROSS JOIN tasks ON number = steps.rowid WHERE steps MATCH :word"
 _FROM_TOTALS: Final = """FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
     AND :name IN ('', name) AND :queue IN ('', queue)"""
@@ -91,11 +70,13 @@ class Filter:
     """With `failed_until`, a period in which the task failed, even if it has been retried since."""
     failed_until: float | None = None
     error_class: str = ""
-    """The class of the latest error of a task that has failed. With `name`, it selects an `ErrorGroup`."""
+    """The class of the latest error of a task that has failed, or its `ErrorGroup.cause`."""
     rerun: bool = False
     """Whether the task was delivered again after its node or process had died while running it."""
     kept: bool = False
     """Whether it is `Task.is_kept`."""
+    closed: bool = False
+    """Whether the state FAILURE includes dropped and skipped tasks, as it does for Celery."""
 
 
 class Stale(NamedTuple):
@@ -112,19 +93,26 @@ class Kept(NamedTuple):
     sent: float | None
     is_dead: bool
     """Whether it is in the queue of dead letters, and not in that of failed tasks."""
+    chord: str = ""
+    """The group id of the chord of which the task, or its chain, is a member."""
 
 
 class ErrorGroup(NamedTuple):
-    """The tasks of one name whose errors have the same class."""
+    """The tasks of one name whose errors have the same cause."""
 
     name: str
-    error_class: str
+    cause: str
+    """A `causes.key`."""
     tasks: int
     first: float
     """With `last`, the earliest and the latest time at which one of the tasks last failed."""
     last: float
     error: str
     """The whole error of one of the tasks."""
+    place: str
+    """Where the app's code has raised that error, if that is known."""
+    kept: int
+    """The number of tasks that can be retried."""
 
 
 class Totals(NamedTuple):
@@ -176,7 +164,7 @@ class Coverage(NamedTuple):
     @classmethod
     def read(cls, database: sqlite3.Connection) -> Coverage:
         """Return the coverage of an open history."""
-        oldest_failure = f"SELECT min(updated) FROM tasks WHERE state = {_FAILURE}"
+        oldest_failure = f"SELECT min(updated) FROM tasks WHERE state = {FAILURE}"
         query = f"SELECT since, until, pruned, ({oldest_failure}) FROM progress"
         return cls(*database.execute(query).fetchall()[0])
 
@@ -195,12 +183,21 @@ class History:
 
     def task(self, task_id: str) -> Task | None:
         """Return the task with exactly this id, or None."""
+        return next(iter(self.tasks([task_id])), None)
+
+    def tasks(self, ids: Iterable[str]) -> list[Task]:
+        """Return those of the tasks that the history has, in any order."""
         with self._connect() as database:
-            return next(iter(_tasks(database, schema.Rows(database).find([text(task_id)], {}))), None)
+            return _tasks(database, schema.Rows(database).find(map(text, ids), {}))
+
+    def acts(self, task_id: str) -> list[Act]:
+        """Return what operators have done to a task, oldest first."""
+        query = "SELECT action, verb, who, at, outcome FROM acts WHERE task = :task ORDER BY at"
+        return [Act(*row) for row in self._rows(query, task=schema.pack_id(text(task_id)))]
 
     def search(self, wanted: Filter, limit: int = 50, offset: int = 0) -> list[Task]:
         """Return matching tasks, newest first: by their first event with a text, and else by their latest."""
-        source, values = _selection(wanted)
+        source, values = selection.of(vars(wanted))
         order = "words.rowid" if values["match"] else "updated"
         numbers = f"SELECT number FROM {source} ORDER BY {order} DESC LIMIT :limit OFFSET :offset"
         order = "number" if values["match"] else "updated DESC, number"
@@ -209,15 +206,19 @@ class History:
 
     def kept(self, wanted: Filter, limit: int = -1) -> dict[str, Kept]:
         """Return the matching tasks that can be retried at one moment, by id. 100,000 take 25 MB."""
-        source, values = _selection(replace(wanted, kept=True))
-        sent = f"iif(outcome = {_FAILURE}, updated + 1.0 * published / {schema.TICKS}, NULL)"
-        query = f"SELECT id, {sent}, json_extract(details, '$.dead') FROM {source} LIMIT :limit"
-        rows = self._rows(query, limit=limit, **values)
-        return {schema.unpack_id(task_id): Kept(at, bool(is_dead)) for task_id, at, is_dead in rows}
+        source, values = selection.of(vars(wanted) | {"kept": True})
+        sent = f"iif(outcome = {FAILURE}, updated + 1.0 * published / {schema.TICKS}, NULL)"
+        chord = """SELECT json_extract(value, '$[1]') FROM json_each(links)
+            WHERE json_extract(value, '$[0]') = 'chord' AND json_extract(value, '$[4]') IS NOT NULL"""
+        query = f"SELECT id, {sent}, json_extract(details, '$.dead'), ({chord}) FROM {source} LIMIT :limit"
+        return {
+            schema.unpack_id(task_id): Kept(at, bool(is_dead), group_id or "")
+            for task_id, at, is_dead, group_id in self._rows(query, limit=limit, **values)
+        }
 
     def count(self, wanted: Filter, limit: int = 10_000) -> int:
         """Return the number of matching tasks, up to ``limit``; -1 counts all."""
-        source, values = _selection(wanted)
+        source, values = selection.of(vars(wanted))
         query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
         return int(self._rows(query, limit=limit, **values)[0][0])
 
@@ -226,17 +227,25 @@ class History:
         return {view: self.count(replace(wanted, state=view), limit) for view in VIEWS}
 
     def error_groups(self, wanted: Filter, limit: int = 50) -> list[ErrorGroup]:
-        """Return the largest groups of the matching tasks that have failed, even if they were retried."""
-        source, values = _selection(replace(wanted, failed_since=wanted.failed_since or 1))
-        error = "(SELECT error FROM tasks WHERE number = newest)"
-        query = f"""SELECT name, error_class, count, first, last, {error} FROM (
-            SELECT name, error_class, count(*) AS count, min(failed) AS first, max(failed) AS last,
-                max(number) AS newest
-            FROM {source} GROUP BY name, error_class ORDER BY count DESC, last DESC LIMIT :limit
-        )"""
+        """Return the largest groups of the matching tasks that have failed, even if they were retried.
+
+        Dropped and skipped tasks are in no group.
+        """
+        source, values = selection.of(vars(wanted) | {"failed_since": wanted.failed_since or 1})
+        query = f"""SELECT name, groups.error_class, count, first, last, error, traceback, kept FROM (
+            SELECT error_class, count(*) AS count, min(failed) AS first, max(failed) AS last,
+                max(number) AS newest, sum({IS_KEPT}) AS kept
+            FROM {source} AND NOT ({IS_DROPPED} OR {IS_SKIPPED})
+            GROUP BY name, error_class ORDER BY count DESC, last DESC LIMIT :limit
+        ) AS groups CROSS JOIN tasks ON number = newest ORDER BY count DESC, last DESC"""
         with self._connect() as database:
-            rows = database.execute(query, values | {"limit": limit}).fetchall()
-            return [ErrorGroup(schema.Rows(database).text(row[0]), *row[1:]) for row in rows]
+            groups = []
+            for label, *counted, traceback, kept in database.execute(query, values | {"limit": limit}):
+                name = schema.Rows(database).text(label)
+                groups.append(
+                    ErrorGroup._make([name, *counted, str(causes.place(name, traceback) or ""), kept])
+                )
+            return groups
 
     def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
         """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
@@ -261,11 +270,17 @@ class History:
         query = f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY {order}"
         return self._select(query, word=schema.id_word(text(group_id), f"member{kind}"), limit=limit)
 
-    def member_counts(self, kind: str, group_id: str) -> dict[State, int]:
-        """Return the number of `members` in each state."""
-        query = f"SELECT state, count(*) FROM {_LINKED} GROUP BY state"
+    def member_counts(self, kind: str, group_id: str) -> dict[str, int]:
+        """Return the number of `members` in each state, or SKIPPED."""
+        query = f"SELECT state, state = {FAILURE} AND {IS_SKIPPED}, count(*) FROM {_LINKED} GROUP BY 1, 2"
         rows = self._rows(query, word=schema.id_word(text(group_id), f"member{kind}"))
-        return {schema.STATES[state]: count for state, count in rows}
+        return {"SKIPPED" if is_skipped else schema.STATES[state]: count for state, is_skipped, count in rows}
+
+    def has_each_position(self, kind: str, group_id: str) -> bool:
+        """Return whether there are `members`, and no position before the last one is missing."""
+        position = "json_extract(links, '$[0][4]')"
+        query = f"SELECT count(DISTINCT {position}) = max({position}) + 1 FROM {_LINKED}"
+        return bool(self._rows(query, word=schema.id_word(text(group_id), f"member{kind}"))[0][0])
 
     def stale(
         self,
@@ -432,34 +447,3 @@ def _tasks(database: sqlite3.Connection, rows: Iterable[Sequence[schema.SqlValue
     for task in tasks:
         task.note_gap(complete_since)
     return tasks
-
-
-def _selection(wanted: Filter) -> tuple[str, dict[str, schema.SqlValue]]:
-    """Return the SQL after FROM, and its parameters."""
-    values = vars(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
-    values["parent_id"] = schema.pack_id(text(wanted.parent_id))
-    states = VIEWS.get(wanted.state) or [state for state in State if wanted.state in {"", state}]
-    # With a list of states, SQLite reads only the newest entries of each state in the index.
-    conditions = [schema.among(states), _DUE.get(wanted.state, "1")]
-    conditions += [condition for name, condition in _CONDITIONS.items() if values[name]]
-    has_failed = bool(wanted.error_class or wanted.failed_since or wanted.failed_until)
-    if has_failed:
-        conditions.append("failed")
-    matches = [schema.id_word(text(wanted.parent_id), "p")] if wanted.parent_id else []
-    if values["text"]:
-        search = text_search.parse(values["text"])
-        matches.append(search.match)
-        if search.patterns:
-            conditions.append(text_search.CONDITION)
-    values["match"] = " AND ".join(matches)
-    if matches:
-        return " AND ".join([f"{schema.MATCHING} WHERE words MATCH :match", *conditions]), values
-    # SQLite does not know which conditions are rare.
-    indexes = {
-        "by_error": has_failed,
-        "by_rerun": wanted.rerun,
-        "by_name": wanted.name,
-        "by_queue": wanted.queue,
-    }
-    index = next((index for index, applies in indexes.items() if applies), "by_state")
-    return f"tasks INDEXED BY {index} WHERE {' AND '.join(conditions)}", values

@@ -194,6 +194,7 @@ class Recorder(threading.Thread):
             migrations.Conversion(path, writer.database, arguments=self._arguments) for path in self._former
         ]
         next_chores = next_review = 0.0
+        lacks_causes = True
         while not self.stopping.is_set() and not self._is_lost():
             has_more = inbox.poll()
             self._expire_old()
@@ -205,6 +206,7 @@ class Recorder(threading.Thread):
             if _convert(conversions):
                 pruner.by_size(limit)
                 has_more = True
+            lacks_causes = lacks_causes and migrations.add_causes(writer.database)
             self._until = session.advance() or self._until
             self._error = ""
             if time.monotonic() > next_chores:

@@ -99,7 +99,7 @@ def _read(store: Redis, ids: Sequence[str]) -> list[Result]:
     results = []
     for stored, (revoked, kept_longer, runs, aborted) in zip(replies[::2], replies[1::2], strict=True):
         result = parse(stored) if stored else Result()
-        result.revoked = revoked or (1 if kept_longer else 0)  # the first mark has expired, so it is old
+        result.revoked = _revoke_time(revoked, kept_longer)
         result.ran_when_revoked = runs is not None
         if aborted and result.status not in states.READY_STATES:
             result.status = ABORTED
@@ -115,6 +115,19 @@ def refresh(store: Redis, tasks: Sequence[Task], gaps: Sequence[Gap]) -> None:
     ]
     for task, result in zip(unsure, read(store, [task.id for task in unsure]), strict=True):
         result.update(task)
+
+
+def note_revokes(store: Redis, tasks: Sequence[Task]) -> None:
+    """Give finished ``tasks`` their revokes, without reading their results. Raise `RedisError`."""
+    with store.pipeline(transaction=False) as pipe:
+        for task in tasks:
+            pipe.zmscore(revokes.KEY, revokes.members_of(task.id))
+        for task, (revoked, kept_longer, *_) in zip(tasks, pipe.execute(), strict=True):
+            task.revoked = _revoke_time(revoked, kept_longer)
+
+
+def _revoke_time(revoked: float | None, kept_longer: float | None) -> float:
+    return revoked or (1 if kept_longer else 0)  # the first mark has expired, so it is old
 
 
 def parse(stored: bytes) -> Result:

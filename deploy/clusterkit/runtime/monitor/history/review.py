@@ -19,7 +19,6 @@ from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, UNFINISHED, Doubt
 
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Callable, Iterable
 
     from redis import Redis
@@ -42,8 +41,6 @@ class Cluster(Protocol):
     """The cluster whose tasks the history has."""
 
     store: Redis
-    dropped: deque[str]
-    """The ids of the failed tasks whose messages were dropped. The review removes them."""
 
     def backlog(self) -> dict[str, int]:
         """Return the known numbers of ready messages by task queue, their sum as "", and the `DELAYED`."""
@@ -75,7 +72,6 @@ class Review:
         until = self._history.coverage().until
         self._of_store(self._until - CLOCK_TOLERANCE)
         self._until = until
-        self._revise((cluster.dropped.popleft() for _ in range(min(len(cluster.dropped), _MOST))), _discard)
         if gap := max((gap.until for gap in self._history.gaps() if gap.until <= until), default=0):
             self._of_gap(gap)
         backlog = None
@@ -182,8 +178,3 @@ class Review:
                 for task in tasks:
                     change(task)
                     stored[task.id].update(task)
-
-
-def _discard(task: Task) -> None:
-    if task.is_kept and task.attempts:
-        task.attempts[-1].discarded = True

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
+from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history.tasks import Doubt, Task
 
 if TYPE_CHECKING:
@@ -54,7 +55,6 @@ _DETAILS: Final = [field.name for field in dataclasses.fields(Attempt) if field.
 _MARK: Final = "\ue000"
 _NOT_ALPHANUMERIC: Final = re.compile("[^0-9A-Za-z]")
 _UUID: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-_ERROR_CLASS: Final = re.compile(r"[\w.]{0,100}")
 _encode: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 #: `words` also indexes the ids. It only appends and merges, whereas an ordinary index of random ids rewrites
 #: one page of the file for each task. Each query names its states, so no index is needed for the time alone.
@@ -92,6 +92,10 @@ CREATE TABLE IF NOT EXISTS progress (since, until, pruned DEFAULT 0, digests);
 INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, strftime('%s') + 0, strftime('%s') + 0);
 PRAGMA user_version = {VERSION};
 """
+#: What operators have done to each task. It needs no version, because no release reads a table that it lacks.
+ACTS: Final = """CREATE TABLE IF NOT EXISTS acts (
+    task, action, verb, who, at, outcome, PRIMARY KEY (task, action)
+) WITHOUT ROWID;"""
 SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * 36})"
 MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
 _FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ?"
@@ -161,6 +165,8 @@ class Rows:
             if attempt.state is State.FAILURE:
                 failed = attempt.ended
             is_rerun = is_rerun or (attempt is not task.attempts[-1] and _has_crashed(attempt))
+        # The column `error_class` has the whole cause, which starts with the class.
+        cause = causes.key(task.name, task.error, task.traceback) if failed else None
         return (
             *(
                 number,
@@ -172,7 +178,7 @@ class Rows:
             ),
             *(task.due, task.expires, _ticks(task.sent, updated), _ticks(task.resent, updated)),
             *(task.revoked, task.stored, task.doubt.value),
-            *(failed, _error_class(task.error) if failed else None, int(is_rerun)),
+            *(failed, cause, int(is_rerun)),
             *(attempts.pop() if attempts else _NO_ATTEMPT),
             _encode(attempts) if attempts else None,
             *(pack_id(task.parent_id), pack_id(task.root_id), _encode(task.links) if task.links else None),
@@ -276,11 +282,6 @@ def _time(ticks: int | None, updated: float) -> float | None:
 
 def _microseconds(seconds: float | None) -> int | None:
     return None if seconds is None else round(seconds * 1e6)
-
-
-def _error_class(error: str) -> str:
-    match = _ERROR_CLASS.match(error)
-    return match[0] if match else ""
 
 
 def _has_crashed(attempt: Attempt) -> bool:

@@ -12,19 +12,22 @@ from typing import TYPE_CHECKING, Final
 
 from celery import states
 
+from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.attempts import FINAL, LONGEST_NAME, RETURNING, Attempt, Link, State
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.queues import DELAY_LEVELS
 from clusterkit.runtime.contract.store_keys import REPORT_WINDOW
 
 if TYPE_CHECKING:
+    from clusterkit.runtime.contract.actions import Act
     from clusterkit.runtime.monitor.history.events import Call, Delivery, Sent
 
 #: The states in which a task's message is in the broker, and those in which a node has it.
 IN_BROKER: Final = frozenset({State.PENDING, *RETURNING})
 HELD: Final = frozenset({State.RECEIVED, State.STARTED})
 UNFINISHED: Final = IN_BROKER | HELD
-#: A view of the list -> its states. A task is in exactly one: its due time decides between the first two.
+#: A view of the list -> its states. A task is in exactly one: its due time decides between the first two, and
+#: `Task.closure` between the three of failures.
 VIEWS: Final = {
     "WAITING": IN_BROKER - {State.RETRY},
     "DELAYED": IN_BROKER - {State.RETRY},
@@ -32,12 +35,18 @@ VIEWS: Final = {
     "RECEIVED": frozenset({State.RECEIVED}),
     "STARTED": frozenset({State.STARTED}),
     "FAILURE": frozenset({State.FAILURE}),
+    "DROPPED": frozenset({State.FAILURE}),
+    "SKIPPED": frozenset({State.FAILURE}),
     "SUCCESS": frozenset({State.SUCCESS}),
     "REVOKED": frozenset({State.REVOKED, State.REVOKING}),
     "IGNORED": frozenset({State.IGNORED}),
     "UNKNOWN": frozenset({State.UNKNOWN, State.INTERRUPTED}),
 }
 MAX_ATTEMPTS: Final = 20
+#: Starts the `Attempt.detail` of a failure whose message an operator has dropped.
+DROPPED: Final = "Its message was dropped.\n"
+#: The `Attempt.error` of a revoked task, with the reason.
+REVOKE_ERROR: Final = "TaskRevokedError({!r})"
 #: What the status of a stored result says without any event. An app's own status means running.
 _STORED: Final = {"": State.UNKNOWN, **{state.value: state for state in State}}
 _ATTEMPT_FIELDS: Final = [field.name for field in fields(Attempt)]
@@ -122,10 +131,17 @@ class Task:
         if self.state is not State.FAILURE or not self.attempts:
             return self.state is State.FAILURE
         last = self.attempts[-1]
-        if last.discarded or last.state is State.IGNORED:
-            return False
-        # A step that failed without a node was never sent.
-        return last.state is not State.FAILURE or bool(last.node) or last.dead
+        return not (last.discarded or last.state is State.IGNORED or self.closure)
+
+    @property
+    def closure(self) -> str:
+        """Why a failure needs no attention: DROPPED, SKIPPED for a step that was never sent, or else ""."""
+        if self.state is not State.FAILURE or not self.attempts:
+            return ""
+        last = self.attempts[-1]
+        if last.detail.startswith(DROPPED):
+            return "DROPPED"
+        return "SKIPPED" if last.state is State.FAILURE and not (last.node or last.dead) else ""
 
     @property
     def node(self) -> str:
@@ -147,10 +163,23 @@ class Task:
         if not self.doubt and max(self.updated, self.due or 0) < until and self.reported in UNFINISHED:
             self.doubt = Doubt.GAP
 
+    def note_act(self, act: Act) -> None:
+        """Apply what an operator has done to the task."""
+        if act.outcome not in {Outcome.DONE, Outcome.PARTLY}:
+            return
+        if act.verb in {"revoke", "terminate"} and self.reported not in FINAL:
+            self.revoked = self.revoked or act.at
+        elif act.verb == "drop" and self.is_kept and self.attempts:
+            last = self.attempts[-1]
+            last.discarded, last.detail = True, DROPPED + last.detail
+        elif act.verb == "restore" and self.state is State.FAILURE and self.attempts:
+            last = self.attempts[-1]
+            last.discarded, last.detail = False, last.detail.removeprefix(DROPPED)
+
     def announce(self, event: Sent, *, is_trusted: bool = True) -> None:
         """Note a new message, unless a node has already received that message or a later one.
 
-        A producer is not trusted: it cannot link tasks, or change what is recorded of a known task's call.
+        A producer is not trusted: it cannot name a parent, or change what is recorded of a known task.
         """
         at, call, is_known = event.at, event.call, bool(self.updated)
         # Without a time of sending, only the clocks tell a reused id from a late announcement.
@@ -166,6 +195,7 @@ class Task:
             if is_known:
                 call = call._replace(name=self.name, args=self.args, kwargs=self.kwargs)
         self._describe(call)
+        self.links = self.links if is_known else event.links
         self.sent = published if call.sent else at
         self.resent = published if is_known or is_trusted else 0
         self.updated = max(self.updated, at)
@@ -185,6 +215,10 @@ class Task:
         attempt = self._same_attempt(event.attempt)
         is_new_state = not attempt or attempt.state is not event.attempt.state
         attempt = _merged(attempt, event.attempt) if attempt else self._add(event.attempt)
+        if event.revoke:
+            attempt.error = attempt.error or REVOKE_ERROR.format(event.revoke)
+        if event.revoke and event.revoke != "terminated":  # a pool reports a start before it skips the task
+            attempt.started = attempt.waited = attempt.runtime = attempt.cpu = None
         self._complete(attempt)
         latest = self.attempts[-1]
         if self.resent <= (latest.sent or self.resent):

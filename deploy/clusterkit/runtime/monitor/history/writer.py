@@ -14,7 +14,7 @@ from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.history import events as parsing
 from clusterkit.runtime.monitor.history import histogram, schema
-from clusterkit.runtime.monitor.history.events import Delivery, NodeEvent, Sent
+from clusterkit.runtime.monitor.history.events import Acted, Delivery, NodeEvent, Sent
 from clusterkit.runtime.monitor.history.tasks import Task
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Writer:
             self.database.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
-                f"BEGIN; {schema.TABLES} COMMIT;"
+                f"BEGIN; {schema.TABLES} {schema.ACTS} COMMIT;"
             )
         except Exception:
             self.database.close()
@@ -94,6 +94,7 @@ class Writer:
         reported = [parsing.parse(fields, now, arguments=self._arguments) for fields in events]
         claimed = [parsing.parse(fields, now, arguments=self._arguments) for fields in announced]
         ids = [event.task_id for event in reported + claimed if isinstance(event, (Delivery, Sent))]
+        ids += [task_id for event in reported if isinstance(event, Acted) for task_id in event.task_ids]
         batch = _Batch(self.database, self._numbers, ids)
         for event in reported:
             if isinstance(event, Delivery):
@@ -102,6 +103,8 @@ class Writer:
                     attempt.release = attempt.release or self._releases.get(attempt.node, "")
                     if not event.is_unsent:
                         batch.count(event.at, task, attempt)
+            elif isinstance(event, Acted):
+                batch.note_act(event)
             elif isinstance(event, NodeEvent):
                 self._note_release(event)
             elif event and event.call.queue not in self._silent_queues:
@@ -205,6 +208,13 @@ class _Batch:
         if task.id not in self.tasks:  # two ids can have the same word, so a row can be found twice
             self.tasks[task.id], self._numbers[task.id] = task, number
             self._changes.append((number, task, texts))
+
+    def note_act(self, event: Acted) -> None:
+        """Record an action, also for the tasks that the history does not have yet."""
+        rows = [(schema.pack_id(task_id), *event.act) for task_id in event.task_ids]
+        self._database.executemany("REPLACE INTO acts VALUES (?, ?, ?, ?, ?, ?)", rows)
+        for task in filter(None, map(self.tasks.get, event.task_ids)):
+            task.note_act(event.act)
 
     def count(self, at: float, task: Task, attempt: Attempt) -> None:
         """Add an attempt that has just started or ended to the totals."""

@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import masking, x_death
+from clusterkit.runtime.contract.attempts import links_of
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import RELEASE, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
@@ -194,6 +195,13 @@ class DeadLetter:
         later = [_field(link, "options") for link in chain] if isinstance(chain, list) else []
         return next(_followers([_field(step, "chord") for step in (workflow, *later)]), "")
 
+    @property
+    def chord_group(self) -> str:
+        """The group id of the header of that `chord`, or ""."""
+        workflow = self._workflow()
+        links = links_of(self.message.headers, workflow if isinstance(workflow, dict) else None)
+        return next((link.id for link in links if link.kind == "chord" and link.position is not None), "")
+
     def _workflow(self) -> Any:
         from clusterkit.runtime.core.store import rejections  # noqa: PLC0415 - imports Celery
 
@@ -350,7 +358,7 @@ def _datetime(value: Any) -> datetime | None:
 def _time(name: str, text: str) -> datetime | None:
     if age := re.fullmatch(r"(\d{1,5})([smhd])", text):
         return datetime.now(UTC) - timedelta(**{_UNITS[age[2]]: int(age[1])})
-    if (time := _datetime(text)) or not text:
+    if (time := _datetime(text.removesuffix(" UTC"))) or not text:
         return time
     raise BadInputError(
         f"{name} {text!r} is neither an age nor a time",
@@ -389,7 +397,7 @@ class Selection:
     periods: tuple[tuple[datetime, datetime], ...] = ()
     """When ``release`` ran, to select by time too. RabbitMQ cannot record the release of a dead letter."""
     kind: str = ""
-    """The exact `DeadLetter.kind`. With ``task``, it selects one `Group`."""
+    """The exact `DeadLetter.kind`. With ``task``, it selects groups of `failure_groups`."""
     search: str = ""
     """Words that must all occur, in any case, in the fields that are shown. Hidden arguments never match."""
 
@@ -468,38 +476,3 @@ class Selection:
             for name in self.names
             if candidate == name or (candidate.startswith(name) and name not in found)
         )
-
-
-@dataclass(frozen=True)
-class Group:
-    """The number of failures that have the same task name and kind of error.
-
-    ``error`` is the text of the newest failure, and ``last`` is its time in ISO 8601.
-    """
-
-    count: int
-    kind: str
-    task: str
-    error: str
-    last: str
-
-
-class Groups:
-    """Counts messages by kind of error and task."""
-
-    def __init__(self, messages: Iterable[DeadLetter] = ()) -> None:
-        self._groups: dict[tuple[str, str], Group] = {}
-        self.total = 0
-        for dead in messages:
-            self.add(dead)
-
-    def add(self, dead: DeadLetter) -> None:
-        """Count ``dead`` under its task and kind of error. Add the newest last: its error text is shown."""
-        key = dead.kind, dead.task
-        count = self._groups[key].count if key in self._groups else 0
-        self._groups[key] = Group(count + 1, *key, dead.error, dead.died.isoformat() if dead.died else "")
-        self.total += 1
-
-    def largest_first(self) -> list[Group]:
-        """Return the groups, sorted by descending count."""
-        return sorted(self._groups.values(), key=lambda group: -group.count)

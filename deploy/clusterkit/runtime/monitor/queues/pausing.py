@@ -6,11 +6,14 @@ import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.pauses import PREFIX, Pause
 from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from celery import Celery
     from redis import Redis
 
@@ -49,6 +52,22 @@ def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, PauseS
         PAUSES_COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes
     )
     return {name: reply for answer in replies or () for name, reply in answer.items()}
+
+
+def result(
+    queue: str, pause: Pause | None, problems: Mapping[str, str], *, paused: bool, changed: bool
+) -> Result:
+    """Return the result of a pause or resume. ``problems`` has each node's `obstacle`, or ""."""
+    if changed:
+        message = f"Queue {queue} is {'paused' if paused else 'resumed'}."
+    elif paused and pause:
+        message = f"Queue {queue} was already paused by {pause.who}, whose reason stays: {pause.reason}."
+    else:
+        message = f"Queue {queue} was {'already' if paused else 'not'} paused."
+    unconfirmed = [f"Worker node {node} {problem}." for node, problem in problems.items() if problem]
+    if not changed:
+        return Result(Outcome.ALREADY, " ".join([message, *unconfirmed]))
+    return Result(Outcome.PARTLY if unconfirmed else Outcome.DONE, " ".join([message, *unconfirmed]))
 
 
 def obstacle(state: PauseState, queue: str, *, paused: bool) -> str:

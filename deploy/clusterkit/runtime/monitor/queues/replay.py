@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import redis.exceptions
 
 from clusterkit.runtime.contract import parameters, publish_ids, store_keys
+from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -29,6 +30,8 @@ from clusterkit.runtime.contract.headers import (
 from clusterkit.runtime.contract.x_death import identity
 from clusterkit.runtime.core.store import rejections, revokes, settled
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor.queues import chord_outlook
+from clusterkit.runtime.monitor.queues.chord_outlook import Outlook
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.messages import batches
 
@@ -45,16 +48,12 @@ _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
 _NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
 
-#: Follows the number of `Replayed.chords` and its noun.
-CHORDS_STAY_FAILED: Final = (
-    "had a retried member. A chord that has already failed stays failed, and its callback does not"
-    " run: send it again."
-)
-
 #: Why a revoked task is skipped, even with `force`.
 REVOKED: Final = "the task is revoked, so a worker would discard it; send it again under a new ID"
 
 Report = Callable[[str], None]
+#: Is told a task's id, and what an action has done to that task.
+OnTask = Callable[[str, Outcome], None]
 
 
 def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
@@ -128,13 +127,30 @@ class Replayed:
     left: Counter[str] = field(default_factory=Counter)
     succeeded: int = 0
     """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
-    chords: set[str] = field(default_factory=set)
-    """The `DeadLetter.chord` of the replayed tasks. A replay cannot repair a chord that has failed."""
+    chords: dict[str, Outlook] = field(default_factory=dict)
+    """The `DeadLetter.chord` of each replayed task, and what the replay can do for that chord."""
 
     @property
     def number(self) -> int:
         """The total number of replayed messages."""
         return self.queues.total()
+
+    def result(self, summary: str, missing: int = 0) -> Result:
+        """Return the result, which starts with ``summary``. ``missing`` selected tasks had no message."""
+        left = dict(self.left)  # a copy, because another thread may be replaying
+        parts = [
+            (
+                Outcome.ALREADY,
+                self.succeeded,
+                "removed without a retry: already succeeded after a redelivery",
+            ),
+            (Outcome.LATE, missing, "had no message in the broker, or only that of a newer failure"),
+            *((Outcome.REFUSED, count, f"kept and not retried: {why}") for why, count in left.items()),
+        ]
+        outcomes = [outcome for outcome, count, _ in parts if count] + ([Outcome.DONE] if self.queues else [])
+        sentences = [summary, *(f"{count:,} {what}." for _, count, what in parts if count)]
+        sentences += chord_outlook.sentences(tuple(self.chords.values()))
+        return Result(Outcome.of_parts(outcomes), " ".join(sentences))
 
 
 class Results:
@@ -145,6 +161,7 @@ class Results:
 
     def __init__(self, file: ClusterFile, report: Report) -> None:
         self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
+        self._file = file
         self._report = report
         self._available = True
         self._sent: set[tuple[str, str]] = set()
@@ -157,18 +174,25 @@ class Results:
 
     def replay(
         self, dead: DeadLetter, destination: Destination, publisher: Publisher, reader: Reader, done: Replayed
-    ) -> bool:
-        """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
+    ) -> Outcome:
+        """`resend` or skip ``dead``, and count the outcome in ``done``. If REFUSED, it stays in its queue."""
         if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
             dead.message.headers.pop(parameters.HEADER, None)
         if reason := destination.skip_reason(dead) or self._revoked(dead):
             done.left[reason] += 1
-        elif self.resend(dead, destination.queue(dead), publisher, reader):
-            done.queues[destination.queue(dead)] += 1
-            done.chords.update(filter(None, [dead.chord]))
-        else:
+            return Outcome.REFUSED
+        # Before the retry, which may end the chord.
+        chords = {chord: self._outlook(dead) for chord in [dead.chord] if chord and chord not in done.chords}
+        if not self.resend(dead, destination.queue(dead), publisher, reader):
             done.succeeded += 1
-        return not reason
+            return Outcome.ALREADY
+        done.queues[destination.queue(dead)] += 1
+        done.chords |= chords
+        return Outcome.DONE
+
+    def _outlook(self, dead: DeadLetter) -> Outlook:
+        outlook = self._call(partial(chord_outlook.read, self._store, self._file, dead.chord_group))
+        return outlook or Outlook.UNKNOWN
 
     def deployed_tasks(self) -> frozenset[str]:
         """Return the task names that the last deployment has stored; none if they are unknown."""

@@ -43,7 +43,7 @@ class Restricted(Open):
 
 def ask(request: str, login: tuple[str, str] | None, person: str = "", audited: Any = None) -> int:
     """Return the status of ``request``, such as `GET /`. Only with 200 may the handler have run."""
-    site: Any = SimpleNamespace(audit=audited or (lambda *_: ""))
+    site: Any = SimpleNamespace(journal=SimpleNamespace(begin=audited or (lambda *_: None)))
     routes = web.url("/audit", Restricted), web.url("/.*", Open)
     application = web.Application([access.guarded(route, LOGINS, site) for route in routes])
     response = answer(application, request, login, person)

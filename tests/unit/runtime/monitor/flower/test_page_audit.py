@@ -47,6 +47,7 @@ def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """A function that returns a page, for an administrator's request with some arguments."""
     for role in ("flower", "retry"):
         (tmp_path / role).write_text(json.dumps(live.file(role).to_json()))
+    monkeypatch.chdir(tmp_path)  # for the journal
     monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
 
     def opened(kind: type[Page], arguments: dict[str, str]) -> Any:
@@ -61,8 +62,13 @@ def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     return opened
 
 
+def carry_out(page: Any) -> None:
+    action = asyncio.run(page.action())
+    page._run(page.site.journal.begin(page.who, action.command, action.verb, action.subject))
+
+
 @pytest.mark.usefixtures("store")
-@pytest.mark.parametrize(("queue", "outcome"), [("io", ("failed", 7)), ("cpu", ("ok", 0))])
+@pytest.mark.parametrize(("queue", "outcome"), [("io", ("partly done", 7)), ("cpu", ("done", 0))])
 def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
     live: LiveCluster,
     open_page: OpenPage,
@@ -75,11 +81,11 @@ def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
     counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
     monkeypatch.setattr(pausing, "_REPLY_TIMEOUT", 0.1)
     page = open_page(QueuesPage, {"do": "pause", "queue": queue, "reason": "a test"})
-    shown = asyncio.run(page._audited(asyncio.run(page.action())))
-    assert shown.startswith(f"Queue {queue} is paused.")
+    carry_out(page)
     assert session.merge_page_actions(live.model) == ""
     (entry,) = (entry for entry in audit.entries(live.model, 0) if f"queue pause {queue}" in entry.command)
-    assert (entry.outcome, entry.code) == outcome
+    assert entry.message.startswith(f"Queue {queue} is paused.")
+    assert (entry.result, entry.code) == outcome
     assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
 
 
@@ -94,8 +100,7 @@ def test_a_drop_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
     kept = dict.fromkeys(["real-id", "gone"], Kept(None, is_dead=True))
     job = tasks._asked["key"] = Job(is_retry=False, tasks=kept, state=live.home)
     page = open_page(tasks.TasksPage, {"drop": "other-id", "confirmed": "yes", "job": "key"})
-    asyncio.run(page._audited(asyncio.run(page.action())))
-    tasks._started.clear()
+    carry_out(page)
     command = json.loads(store.lindex(AUDIT, -1))["command"]
     assert command == f"page: failed drop count=1 real-id saved={job.saved[0]}"
 
@@ -112,7 +117,7 @@ def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: Liv
 
 
 @pytest.mark.parametrize(
-    ("query", "commands"), [({}, []), ({"sample": "yes"}, ["page: task stack no-such-task --seconds=10"])]
+    ("query", "commands"), [({}, []), ({"sample": "yes"}, ["page: task stack no-such-task --seconds=10"] * 2)]
 )
 def test_sampling_a_stack_is_audited(
     store: Any, open_page: OpenPage, query: dict[str, str], commands: list[str]

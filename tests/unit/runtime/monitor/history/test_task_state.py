@@ -88,7 +88,12 @@ def test_a_revoke_does_not_stop_a_task_that_has_started(state: State) -> None:
 
 
 def test_each_state_has_one_view() -> None:
-    listed = [state for view, states in VIEWS.items() if view != "DELAYED" for state in states]
+    listed = [
+        state
+        for view, states in VIEWS.items()
+        if view not in {"DELAYED", "DROPPED", "SKIPPED"}
+        for state in states
+    ]
     assert sorted(listed) == sorted(State)
 
 

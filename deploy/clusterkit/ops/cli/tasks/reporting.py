@@ -1,0 +1,28 @@
+"""Records a command that acts on tasks, in the audit log and in the history of each task."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.cli.console import print_warnings
+from clusterkit.ops.queues.transport import connected
+from clusterkit.ops.remote.actions import recorded
+from clusterkit.runtime.monitor.history.acts import Reporter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.audit import AuditEntry
+    from clusterkit.runtime.monitor.queues.replay import OnTask
+
+
+@contextlib.contextmanager
+def reported(cluster: Cluster, verb: str) -> Iterator[tuple[AuditEntry, OnTask]]:
+    """Yield the entry of `actions.recorded`, and the function that takes the outcome for each task."""
+    with recorded(cluster, verb) as entry, Reporter(partial(connected, cluster), entry.act()) as reporter:
+        yield entry, reporter.add
+    if reporter.warning:
+        print_warnings(reporter.warning)

@@ -1,0 +1,80 @@
+"""Turns the conditions of a search into SQL, and chooses the index."""
+
+# ruff: noqa: S608 - statements are built from constants, and all values are parameters
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.contract.attempts import State, text
+from clusterkit.runtime.monitor.history import schema, text_search
+from clusterkit.runtime.monitor.history.tasks import DROPPED, VIEWS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+FAILURE: Final = schema.CODES[State.FAILURE]
+#: As `Task.closure` and `Task.is_kept`.
+IS_DROPPED: Final = f"instr(coalesce(json_extract(details, '$.detail'), ''), '{DROPPED}') = 1"
+IS_SKIPPED: Final = f"(outcome IS {FAILURE} AND node = '' AND json_extract(details, '$.dead') IS NULL)"
+IS_KEPT: Final = f"""(state = {FAILURE} AND json_extract(details, '$.discarded') IS NULL
+    AND outcome IS NOT {schema.CODES[State.IGNORED]} AND NOT {IS_SKIPPED})"""
+#: What a view needs beyond its states.
+_OF_VIEW: Final = {
+    "WAITING": "coalesce(due, 0) <= :now",
+    "DELAYED": "due > :now",
+    "FAILURE": f"(:closed OR NOT ({IS_DROPPED} OR {IS_SKIPPED}))",
+    "DROPPED": IS_DROPPED,
+    "SKIPPED": IS_SKIPPED,
+}
+_CONDITIONS: Final = {
+    **{column: f"{column} = {schema.label(f':{column}')}" for column in ("name", "queue", "node", "release")},
+    "parent_id": "parent_id = :parent_id",
+    "since": "updated >= :since",
+    "until": "updated < :until",
+    "received_since": f"updated + 1.0 * received / {schema.TICKS} >= :received_since",
+    "received_until": f"updated + 1.0 * received / {schema.TICKS} <= :received_until",
+    "error_class": "error_class >= :error_class AND error_class < :error_class || '$'",  # `$` follows `#`
+    "rerun": "rerun",
+    "kept": IS_KEPT,
+    "failed_since": "failed >= :failed_since",
+    # Of an earlier attempt, value 0 is the outcome and value 6 the end.
+    "failed_until": f"""(failed < :failed_until OR EXISTS (
+        SELECT 1 FROM (
+            SELECT updated + 1.0 * json_extract(value, '$[6]') / {schema.TICKS} AS at
+            FROM json_each(earlier) WHERE json_extract(value, '$[0]') = {FAILURE}
+        ) WHERE at >= coalesce(:failed_since, 0) AND at < :failed_until
+    ))""",
+}
+
+
+def of(wanted: Mapping[str, schema.SqlValue]) -> tuple[str, dict[str, schema.SqlValue]]:
+    """Return the SQL after FROM, and its parameters, for the fields of a `queries.Filter`."""
+    values = dict(wanted) | {"now": time.time(), "text": text(wanted["text"].strip())}
+    values["parent_id"] = schema.pack_id(text(wanted["parent_id"]))
+    states = VIEWS.get(wanted["state"]) or [state for state in State if wanted["state"] in {"", state}]
+    # With a list of states, SQLite reads only the newest entries of each state in the index.
+    conditions = [schema.among(states), _OF_VIEW.get(wanted["state"], "1")]
+    conditions += [condition for name, condition in _CONDITIONS.items() if values[name]]
+    has_failed = bool(wanted["error_class"] or wanted["failed_since"] or wanted["failed_until"])
+    if has_failed:
+        conditions.append("failed")
+    matches = [schema.id_word(text(wanted["parent_id"]), "p")] if wanted["parent_id"] else []
+    if values["text"]:
+        search = text_search.parse(values["text"])
+        matches.append(search.match)
+        if search.patterns:
+            conditions.append(text_search.CONDITION)
+    values["match"] = " AND ".join(matches)
+    if matches:
+        return " AND ".join([f"{schema.MATCHING} WHERE words MATCH :match", *conditions]), values
+    # SQLite does not know which conditions are rare.
+    indexes = {
+        "by_error": has_failed,
+        "by_rerun": wanted["rerun"],
+        "by_name": wanted["name"],
+        "by_queue": wanted["queue"],
+    }
+    index = next((index for index, applies in indexes.items() if applies), "by_state")
+    return f"tasks INDEXED BY {index} WHERE {' AND '.join(conditions)}", values
