@@ -11,11 +11,9 @@ proxy's password may name a person. Its address proves nothing: on a host, every
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import logging
 import socket
-import time
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -23,11 +21,13 @@ from typing import TYPE_CHECKING, Any, Final
 from tornado import web
 
 from clusterkit.runtime.contract.logins import PROXY_HEADER
+from clusterkit.runtime.monitor.flower import api
 from clusterkit.runtime.monitor.flower.page import Page
 
 if TYPE_CHECKING:
     from tornado.routing import URLSpec
 
+    from clusterkit.runtime.contract.actions import Entry
     from clusterkit.runtime.contract.logins import Logins
     from clusterkit.runtime.monitor.flower.site import Site
 
@@ -51,7 +51,8 @@ class _Gate(web.RequestHandler):
 
     gate_logins: Logins
     gate_site: Site
-    _is_audited = False
+    #: The audit entry of a request to Flower's own API. A page describes its own actions.
+    gate_entry: Entry | None = None
 
     def prepare(self) -> Any:
         request = self.request
@@ -64,7 +65,10 @@ class _Gate(web.RequestHandler):
             logger.warning("refused %s %s of %s", request.method, request.path, person.who)
             reason = "open this page" if is_read else "change anything"
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only an administrator can %s", reason)
-        self._is_audited = not is_read and not isinstance(self, Page)  # a page describes its own actions
+        if not is_read and not isinstance(self, Page):
+            self.gate_entry = self.gate_site.journal.begin(
+                person.who, [str(request.method), str(request.uri)]
+            )
         return super().prepare()
 
     def _person(self) -> Person:
@@ -89,12 +93,8 @@ class _Gate(web.RequestHandler):
 
     def on_finish(self) -> None:
         super().on_finish()
-        if self._is_audited:
-            request, status = self.request, self.get_status()
-            error = f"HTTP {status}" if status >= HTTPStatus.BAD_REQUEST else ""
-            command, started = [str(request.method), str(request.uri)], time.time() - request.request_time()
-            entry = self.current_user.who, command, started, int(bool(error)), error
-            asyncio.get_running_loop().run_in_executor(None, self.gate_site.audit, *entry)
+        if self.gate_entry:
+            self.gate_site.journal.end(self.gate_entry, api.result(self.get_status()))
 
 
 def guarded(route: URLSpec, logins: Logins, site: Site) -> URLSpec:

@@ -1,13 +1,9 @@
-"""The base of the kit's pages: layout, and confirmed, audited actions."""
+"""The base of the kit's pages: their layout and errors. `actions` adds forms."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import shlex
 import time
-import uuid
-from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 from urllib.parse import urlencode
@@ -17,7 +13,6 @@ from redis.exceptions import RedisError
 from tornado import web
 
 from clusterkit.runtime.contract.attempts import word
-from clusterkit.runtime.contract.store_keys import AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor.flower import elements
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -25,40 +20,8 @@ from clusterkit.runtime.monitor.queues.dead_message import readable
 if TYPE_CHECKING:
     from clusterkit.runtime.monitor.flower.site import Site
 
-logger = logging.getLogger(__name__)
-
-#: Seconds to wait for an action. The proxy waits 60 s for the page.
-_TIMEOUT: Final = 50.0
-#: The cookie that carries an action's outcome across the redirect. A cookie holds 4 KB.
-_OUTCOME, _MAX_OUTCOME = "outcome", 600
-#: The latest confirmed actions, by their forms' tokens, and how many are kept.
-_confirmed: Final[dict[str, asyncio.Future[str]]] = {}
-_MAX_CONFIRMED: Final = 100
-#: The exit code of a command whose change a worker node has not confirmed.
-_UNHEALTHY: Final = 7
 #: Makes browsers load the style sheet and the script again after an upgrade.
 STARTED: Final = int(time.time())
-
-
-@dataclass(frozen=True)
-class Action:
-    """What a form asks for."""
-
-    command: tuple[str, ...]
-    """For the audit log: the equivalent arguments of `clusterkit`, or plain words if there is no command."""
-    question: str
-    button: str
-    detail: str = ""
-    needs_reason: bool = False
-    """Whether the confirmation has the required field `reason`."""
-    fields: tuple[tuple[str, str], ...] = ()
-    """Hidden fields that the confirmation adds to the form."""
-    items: tuple[str, ...] = ()
-    """What the action affects, one line each."""
-
-
-class UnconfirmedError(Exception):
-    """An action was saved, but has not taken effect everywhere. The message is the outcome to show."""
 
 
 class Page(BaseHandler):
@@ -71,9 +34,6 @@ class Page(BaseHandler):
     """Whether only administrators may open the page. A viewer can never post a form: see `access`."""
     is_live: ClassVar[bool] = False
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
-    action_timeout: float = _TIMEOUT
-    late_outcome: str = "This is still running. `clusterkit cluster audit` will show its outcome."
-    """The outcome that is shown if `act` takes more than ``action_timeout`` seconds."""
     problems: list[str] | None = None
     """What the banner lists; None if that is unknown."""
 
@@ -82,26 +42,10 @@ class Page(BaseHandler):
 
         The variable `redirect` sends the browser to this page with another ``path``.
 
-        This and the next two methods must not block the event loop. The page shows a `ClusterkitError` or
-        a `RedisError` that they raise.
+        This must not block the event loop. The page shows a `ClusterkitError` or a `RedisError` that it
+        raises.
         """
         raise NotImplementedError
-
-    async def action(self, *path: str) -> Action:
-        """Describe what the posted form asks for, without changing anything."""
-        raise NotImplementedError
-
-    async def act(self, *path: str) -> str:
-        """Carry out the confirmed form, and return a sentence about the outcome.
-
-        Raises:
-            UnconfirmedError: the change has not taken effect everywhere.
-        """
-        raise NotImplementedError
-
-    def affected(self) -> list[str]:
-        """Return what `act` has changed, if only `act` can know. The audit log adds it to the command."""
-        return []
 
     def initialize(self, site: Site) -> None:
         """Store the connections."""
@@ -149,7 +93,6 @@ class Page(BaseHandler):
             "now": time.time(),
             "is_live": self.is_live,
             "is_busy": False,
-            "outcome": "",
             "message": None,
             "error": "",
             "unavailable": "",
@@ -165,59 +108,7 @@ class Page(BaseHandler):
         if "redirect" in values:
             self.redirect(self.reverse_url(self.name, *values["redirect"]))
             return
-        if outcome := self.get_secure_cookie(_OUTCOME):
-            self.clear_cookie(_OUTCOME)
-            values["outcome"] = outcome.decode()
         self._show(values, "")
-
-    @web.authenticated
-    async def post(self, *path: str) -> None:
-        """Ask for confirmation of an action, or carry out a confirmed one, once even after a double click."""
-        try:
-            action, token = await self.action(*path), self.get_body_argument("token", uuid.uuid4().hex)
-            if not self.get_body_argument("confirmed", ""):
-                names = (name for name in self.request.body_arguments if name != "_xsrf")
-                fields = [
-                    (name, argument)
-                    for name in names
-                    for argument in self.get_body_arguments(name, strip=False)
-                ]
-                self.problems = await asyncio.to_thread(self.site.cached, self.site.problems)
-                fields += [*action.fields, ("token", token)]
-                self.render("confirm.html", action=action, fields=fields, is_live=False)
-                return
-            running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))
-            _confirmed[token] = running
-            for old in [*_confirmed][:-_MAX_CONFIRMED]:
-                del _confirmed[old]
-            await asyncio.wait([running], timeout=self.action_timeout)
-            outcome = running.result() if running.done() else self.late_outcome
-        except (ClusterkitError, RedisError) as error:
-            self.set_status(HTTPStatus.CONFLICT)
-            self._show(await self._values(*path), explained(error))
-            return
-        self.set_secure_cookie(_OUTCOME, readable(outcome)[:_MAX_OUTCOME], expires_days=None)
-        self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
-
-    async def _audited(self, action: Action, *path: str) -> str:
-        """Call `act`, and record it in the audit log."""
-        if not self.may_act:  # a GET request can lead here too
-            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only an administrator can change anything")
-        started, code, problem = time.time(), 1, ""
-        logger.warning("%s starts %s", self.who, readable(AUDIT_PREFIX + shlex.join(action.command)))
-        try:
-            outcome = await self.act(*path)
-            code = 0
-        except UnconfirmedError as error:
-            outcome = problem = str(error)
-            code = _UNHEALTHY
-        except ClusterkitError as error:
-            code, problem = error.exit_code, str(error).partition("\n")[0]
-            raise
-        finally:
-            command = [*action.command, *self.affected()]
-            note = await asyncio.to_thread(self.site.audit, self.who, command, started, code, problem)
-        return outcome + note
 
     def _show(self, values: dict[str, Any], error: str) -> None:
         self.problems = values.get("problems")

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
-import shlex
 import threading
 import time
-import uuid
-from collections import deque
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -20,7 +15,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.contract import counters, hangs
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX, COMMITS, WRITE_TEST
+from clusterkit.runtime.contract.store_keys import COMMITS, WRITE_TEST
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import receivers
@@ -31,7 +26,6 @@ from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.metrics import Metrics
 from clusterkit.runtime.monitor.queues import health, overview
-from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.quorum_members import members_down
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
@@ -64,7 +58,6 @@ class Site:
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self.journal = journal.Journal(self.admin_store, Path(journal.FILE))
         self.recorder: Recorder | None = None
-        self.dropped: deque[str] = deque()
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
 
@@ -87,29 +80,6 @@ class Site:
         """Discard the cached result of ``read``, which an action has changed."""
         with self._lock:
             self._answers.pop(read, None)
-
-    def audit(self, who: str, command: list[str], started: float, code: int, error: str) -> str:
-        """Record an action that has ended as an `AuditEntry`, in Flower's log and in the result store.
-
-        ``started`` is a Unix time, and ``code`` an exit code. Return a sentence if the store failed, or "".
-        """
-        entry = {
-            "since": datetime.fromtimestamp(started).astimezone().isoformat(timespec="seconds"),
-            "who": who,
-            "command": readable(AUDIT_PREFIX + shlex.join(command)),
-            "outcome": "failed" if code else "ok",
-            "code": code,
-            "error": readable(error),
-            "seconds": round(time.time() - started, 1),
-            "id": uuid.uuid4().hex,
-            "pid": os.getpid(),
-        }
-        logger.warning("audit: %s", line := json.dumps(entry))
-        try:
-            self.admin_store.rpush(AUDIT, line)
-        except RedisError as failure:
-            return f" Only Flower's log records this action, because the result store failed: {failure}"
-        return ""
 
     def problems(self) -> list[str]:
         """Return the problems that show in the broker and the result store. No worker is asked."""
