@@ -127,6 +127,84 @@ tabulate = "*"
         "compose.yaml": f"services: {{jobs: {{build: ., environment: ['{DATABASE}']}}}}",
     },
 }
+#: Projects in a subfolder that have a build system. Each has the task `COUNT`, and a command for `exec`.
+COUNT = "shop.tasks.count_users"
+PACKAGES = {
+    "Alembic beside the package": (  # as open-wearables
+        {
+            "compose.yaml": f"""\
+services:
+  web: {{build: backend, command: sh -c 'alembic upgrade head && uvicorn shop.web:web'}}
+  jobs: {{build: backend, command: celery -A shop.tasks worker, environment: ["{DATABASE}"]}}
+""",
+            "backend/Dockerfile": PYTHON,
+            "backend/pyproject.toml": """\
+[build-system]
+requires = ["uv_build"]
+build-backend = "uv_build"
+[project]
+name = "shop"
+version = "1"
+dependencies = ["celery", "alembic", "psycopg"]
+[tool.uv.build-backend]
+module-root = ""
+""",
+            "backend/alembic.ini": "[alembic]\nscript_location = migrations\nprepend_sys_path = .",
+            "backend/migrations/env.py": """\
+from alembic import context
+from shop.tasks import engine
+
+with engine.begin() as connection:
+    context.configure(connection=connection)
+    context.run_migrations()
+""",
+            "backend/migrations/versions/users.py": """\
+from alembic import op
+
+revision, down_revision = "users", None
+def upgrade():
+    op.execute("CREATE TABLE users (name text)")
+""",
+            "backend/shop/__init__.py": "",
+            "backend/shop/tasks.py": """\
+import os, sqlalchemy
+from celery import Celery
+
+app = Celery("shop", broker="redis://redis")
+engine = sqlalchemy.create_engine(os.environ["DATABASE_URL"].replace("postgres:", "postgresql+psycopg:"))
+@app.task
+def count_users():
+    with engine.connect() as connection:
+        return connection.exec_driver_sql("SELECT count(*) FROM users").scalar()
+""",
+        },
+        ("alembic current", "users (head)"),
+    ),
+    "Django in a package of another name": (  # as doccano, with settings that git ignores, as Taiga
+        {f"backend/{name}": text for name, text in CODE.items()}
+        | {
+            ".gitignore": "__pycache__\nlocal.py\n",
+            "backend/config/settings/local.py": "from .production import *",
+            "backend/__init__.py": "",
+            "backend/pyproject.toml": f"""\
+[build-system]
+requires = ["poetry-core"]
+build-backend = "poetry.core.masonry.api"
+[project]
+name = "shop"
+version = "1"
+dependencies = {DJANGO}
+[tool.poetry]
+packages = [{{include = "backend", from = ".."}}]
+""",
+            "docs/requirements.txt": "mkdocs",
+            "docker/compose.yml": "services: {jobs: {image: shop, entrypoint: [/opt/bin/jobs.sh]}}",
+            "docker/Dockerfile.prod": f"{PYTHON}COPY tools/ /opt/bin/",
+            "tools/jobs.sh": "celery --app=config worker -c 1",
+        },
+        ("python manage.py showmigrations auth", "[X] 0001_initial"),
+    ),
+}
 
 
 def shell(project: Path, commands: str) -> str:
@@ -185,16 +263,27 @@ def request(project: Path, command: str) -> str:
             server.kill()
 
 
+def move_in(project: Path, database: Postgres, files: dict[str, str], name: str) -> str:
+    """Replace the project with ``files``. Return the URL of its new database ``name``."""
+    for path in set(project.iterdir()) - {project / ".cluster"}:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    write(project, **files)
+    shell(project, "git init && git add . ':!.cluster'")
+    with psycopg.connect(database.url, autocommit=True) as connection:  # empty, so only the hook can fill it
+        connection.execute(f"CREATE DATABASE {name}")
+    return database.url.removesuffix("postgres") + name
+
+
+def assert_no_edit(project: Path) -> None:
+    changed = set(shell(project, "git diff --name-only && git ls-files --others --exclude-standard").split())
+    assert {name for name in changed if not name.startswith("deploy/")} <= {".gitignore", ".dockerignore"}
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_web_process_sends_a_task_without_an_edit(project: Path, database: Postgres, shape: str) -> None:
-    for path in set(project.iterdir()) - {project / ".cluster"}:
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
-    write(project, **CODE | SHAPES[shape])
-    shell(project, "git init && git add . ':!.cluster'")
     number = list(SHAPES).index(shape)
-    with psycopg.connect(database.url, autocommit=True) as connection:  # empty, so only the hook can fill it
-        connection.execute(f"CREATE DATABASE shape{number}")
+    url = move_in(project, database, CODE | SHAPES[shape], f"shape{number}")
 
     _install, *steps, (web, _) = checkout.BLOCKS.findall(GUIDE)
     assert [commands.split()[1] for commands, _ in steps] == ["init", "check", "up"]
@@ -205,8 +294,27 @@ def test_the_web_process_sends_a_task_without_an_edit(project: Path, database: P
             assert re.search(checkout.shown(line), output), f"after {commands}no line {line!r} in:\n{output}"
         if "init" in commands:
             checkout.set_port_base(project, PORT_BASE + 1000)
-            set_database(project, f"{database.url.removesuffix('postgres')}shape{number}")
+            set_database(project, url)
 
     assert request(project, web) == "0 users"
-    changed = set(shell(project, "git diff --name-only && git ls-files --others --exclude-standard").split())
-    assert {name for name in changed if not name.startswith("deploy/")} <= {".gitignore", ".dockerignore"}
+    assert_no_edit(project)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("shape", PACKAGES)
+def test_hooks_and_exec_see_the_folder_of_an_installable_project(
+    project: Path, database: Postgres, shape: str
+) -> None:
+    files, (command, expected) = PACKAGES[shape]
+    url = move_in(project, database, files, f"package{list(PACKAGES).index(shape)}")
+    shell(project, "clusterkit init")
+    checkout.set_port_base(project, PORT_BASE + 1000)
+    set_database(project, url)
+    if ".gitignore" in files:
+        with (project / "deploy/clusters/shared.yml").open("a") as settings:
+            settings.write("include_ignored: [config/settings/local.py]\n")
+    shell(project, "clusterkit up")
+
+    assert shell(project, f"clusterkit submit {COUNT}").splitlines()[-1] == "0"
+    assert expected in shell(project, f"clusterkit exec -- {command}")
+    assert_no_edit(project)
