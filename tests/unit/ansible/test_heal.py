@@ -84,7 +84,9 @@ class Host:
         self.actions: list[tuple[float, str]] = []
         self.environment = {"COMMAND": "ctl", "NODE": node("h1"), "REPLICATED": "yes"}
         self.environment["RUNTIME_DIRECTORY"] = str(directory)
+        self.disk = SimpleNamespace(free=10**10)
         monkeypatch.chdir(directory)
+        monkeypatch.setattr(heal, "shutil", SimpleNamespace(disk_usage=lambda _: self.disk))
         monkeypatch.setattr(
             heal, "time", SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.wall_clock)
         )
@@ -144,6 +146,25 @@ def test_restarts_a_node_without_a_database_once_the_disk_has_room_and_backs_off
     assert host.run(20) == [(10, "refuse"), (20, "refuse")]
     host.answers["h1"] = output("h1", "database stopped")
     assert host.run(1_000)[2:] == [(30, "restart"), (150, "restart"), (390, "restart"), (870, "restart")]
+
+
+@pytest.mark.parametrize(
+    ("free", "online", "actions"),
+    [(0, "h2 h3", [(40, "restart")]), (0, "h1 h2 h3", []), (0, "h3", []), (10**10, "h2 h3", [])],
+    ids=["stopped here", "none stopped", "stopped on two nodes", "no full disk"],
+)
+def test_restarts_a_node_whose_queue_members_a_full_disk_has_stopped(
+    host: Host, free: int, online: str, actions: list[tuple[float, str]]
+) -> None:
+    host.disk.free = free
+    host.run(10)
+    host.disk.free = 10**10
+    host.serve("h1 h2 h3")
+    members = [*map(node, ("h1", "h2", "h3"))]
+    host.api["queues"] = [
+        {"name": "cpu", "vhost": "lab", "members": members, "online": [*map(node, online.split())]}
+    ]
+    assert host.run(100) == actions
 
 
 def test_leaves_a_single_broker_without_a_database_to_the_operator(host: Host) -> None:

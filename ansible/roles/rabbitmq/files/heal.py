@@ -7,7 +7,7 @@
   declared elsewhere. This script stops a node in the minority. The service manager restarts that node, which
   then copies the metadata from the majority. Quorum queues have their own consensus and lose nothing.
 * After a full disk, a node can run without its database, and fail its clients. This script sends them to the
-  other nodes, and restarts the node once the disk has room.
+  other nodes, and restarts the node once the disk has room. It does the same for stopped queue members.
 * With Mnesia, a majority waits forever for a node that does not return from a power cut. This script boots
   that majority if `broker_phase` can prove whose tables are the newest.
 
@@ -25,15 +25,18 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shutil
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import broker_phase
 import capabilities
 import durable
+import quorum_members
 import rabbitmq_api
 from broker_phase import Phase, Report
 
@@ -46,6 +49,8 @@ API_TIMEOUT, COMMAND_TIMEOUT = 10, 60
 RESTART_TIMEOUT = 120.0
 # The longest pause between restarts of a node whose database stops again and again, in seconds.
 MAX_BACK_OFF = 3600.0
+# With fewer free bytes, a write may have failed. Then the queue members are watched for some seconds.
+FULL, AFTERMATH = 64 * 2**20, 900.0
 
 _REACHABLE = (
     "Running = [atom_to_list(N) || N <- nodes(), rpc:call(N, rabbit, is_running, []) == true],"
@@ -109,10 +114,12 @@ def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
 
 
 def query_api(environment: dict[str, str], path: str) -> Any:
-    """Return the RabbitMQ management API's JSON response for `path`, or None if the request fails."""
+    """Return the management API's JSON response for `path`, also of a failed health check, or else None."""
     ca = Path(environment["CA"]).read_text(encoding="ascii") if environment["CA"] else ""
     api = rabbitmq_api.HttpApi(environment["URL"], environment["USER"], environment["PASSWORD"], ca)
     try:
+        if path.startswith("health/"):
+            return api.query(path, timeout=API_TIMEOUT)
         return api.request("GET", path, timeout=API_TIMEOUT)
     except rabbitmq_api.ERRORS:
         return None
@@ -151,8 +158,8 @@ class Healer:
     def __init__(self, environment: dict[str, str]) -> None:
         self._environment, self._node = environment, environment["NODE"]
         self._phase = Phase.UNKNOWN
-        self._partitioned_checks = 0
-        self._majority_check_at = self._restarted_at = -math.inf
+        self._partitioned_checks = self._stopped_member_checks = 0
+        self._majority_check_at = self._restarted_at = self._full_at = -math.inf
         self._back_off = 0.0
         self._chosen_at = math.inf
 
@@ -166,7 +173,7 @@ class Healer:
         """Find and publish the node's phase, and repair the node if necessary."""
         own = query_api(self._environment, f"nodes/{self._node}?columns=applications,uptime") or {}
         has_api = "uptime" in own
-        nodes = (has_api and query_api(self._environment, "nodes?columns=name,running")) or []
+        nodes = (has_api and query_api(self._environment, "nodes?columns=name,running,disk_free_alarm")) or []
         running = {node["name"] for node in nodes if node.get("running")}
         # `rabbitmqctl` takes a second of CPU time. A refused login proves nothing: the password may be new.
         if self._node in running and 2 * len(running) > len(nodes):
@@ -180,6 +187,7 @@ class Healer:
         previous, self._phase = self._phase, report.phase
         self._publish(previous)
         self._boot_majority(report)
+        self._restore_members(nodes)
         if report.phase is Phase.DATABASE_STOPPED:
             self._restore_database(report, is_confirmed=previous is report.phase)
         elif has_api and in_khepri(own):
@@ -214,6 +222,31 @@ class Healer:
             self._evaluate(_REFUSE_CLIENTS)
         elif is_confirmed:
             self._restart("the database has stopped, and the disk has room")
+
+    def _restore_members(self, nodes: list[dict[str, Any]]) -> None:
+        """Restart the node if a full disk has stopped some of its queue members, and all others work."""
+        if shutil.disk_usage("data").free < FULL:
+            self._full_at = time.monotonic()
+        is_due = (
+            time.monotonic() - self._full_at < AFTERMATH
+            and len(nodes) >= quorum_members.REDUNDANT
+            and all(node.get("running") and not node.get("disk_free_alarm") for node in nodes)
+            and self._nodes_with_stopped_members([node["name"] for node in nodes]) == {self._node}
+        )
+        self._stopped_member_checks = self._stopped_member_checks + 1 if is_due else 0
+        if self._stopped_member_checks >= REQUIRED_CHECKS:
+            self._restart("a full disk has stopped queue members, and the disk has room")
+
+    def _nodes_with_stopped_members(self, running: list[str]) -> set[str]:
+        query = partial(query_api, self._environment)
+        queues = query("queues?columns=name,vhost,members,online") or []
+        return {
+            node
+            for vhost in {queue["vhost"] for queue in queues}
+            for node in quorum_members.members_down(
+                [queue for queue in queues if queue["vhost"] == vhost], running, query, vhost
+            )
+        }
 
     def _restart(self, reason: str) -> None:
         """Restart the node, unless the last restart was too recent. That pause doubles each time."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.credentials.secrets import Secrets
 
 _COMMANDS: Final = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-queues", "rabbitmq-upgrade")
+_HEALER: Final = ("heal", "broker_phase", "capabilities", "durable", "quorum_members", "rabbitmq_api")
 _USER: Final = "clusterkit-broker"
 #: Seconds until an unresponsive node counts as down. Must be the same for all nodes and CLI tools.
 _NET_TICKTIME: Final = 30
@@ -228,10 +229,7 @@ class _Node:
         texts = {**settings, **documents}
         # Only hosts need the healer: one machine has no partitions, and its nodes boot together.
         if cluster.on_hosts:
-            healer = {
-                name: shapes.static_file("rabbitmq", name)
-                for name in ("heal.py", "broker_phase.py", "capabilities.py", "durable.py", "rabbitmq_api.py")
-            }
+            healer = {f"{name}.py": shapes.static_file("rabbitmq", f"{name}.py") for name in _HEALER}
             services.append(self._healer(healer))
             texts |= healer
         directories: list[Directory] = [{"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"}]

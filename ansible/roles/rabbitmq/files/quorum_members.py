@@ -1,0 +1,1 @@
+../../../../deploy/clusterkit/runtime/monitor/quorum_members.py
