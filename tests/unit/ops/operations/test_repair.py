@@ -37,6 +37,7 @@ def hosts(monkeypatch):
 
     fake = Mock(answers={}, actions=[])
     monkeypatch.setattr(brokers, "_evaluate", evaluate)
+    monkeypatch.setattr(brokers, "_SETTLE_TIMEOUT", 0)
     monkeypatch.setattr(repair, "REPAIRS", (brokers.diagnose,))
     return fake
 
@@ -96,6 +97,15 @@ def test_a_boot_without_proof_needs_the_operator_to_accept_a_loss(cluster, hosts
         ("failed", []),
         ("ok", ["h2"]),
     ]
+
+
+def test_a_repair_that_starts_during_the_boot_waits_for_its_outcome(cluster, hosts, monkeypatch):
+    hosts.answers = {"h1": waiting("h1", "h1"), "h2": output("h2", "booting")}
+    monkeypatch.setattr(brokers, "_SETTLE_TIMEOUT", 90)
+    clock = Mock(monotonic=lambda: 0, sleep=lambda _: setattr(hosts, "answers", MAJORITY))
+    monkeypatch.setattr(brokers, "time", clock)
+    assert run(cluster).remaining == ()
+    assert hosts.actions == [("h1", FORCE_LOAD)]
 
 
 def test_nothing_is_forced_if_the_lost_broker_returns_during_the_confirmation(cluster, hosts):

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 #: Seconds for a node's answer, for the SSH session around it, and for a node to boot.
 _NODE_TIMEOUT, _SSH_TIMEOUT, _BOOT_TIMEOUT = 40, 70, 300
+#: Seconds that a diagnosis waits to see whether a starting broker gets stuck.
+_SETTLE_TIMEOUT: Final = 90
 _POLL_INTERVAL: Final = 2.0
 _WAITING: Final = "brokers-waiting"
 #: The ID, the cause and the advice for each phase that needs no repair.
@@ -42,8 +44,16 @@ _HANDS_OFF: Final = {
 
 
 def diagnose(cluster: Cluster) -> list[Step]:
-    """Ask each broker about itself, and return the `steps` that follow."""
-    return steps(cluster, ask(cluster, cluster.group("brokers"))) if cluster.on_hosts else []
+    """Ask each broker about itself, and return the `steps` that follow. Wait for starting brokers."""
+    if not cluster.on_hosts:
+        return []
+    deadline = time.monotonic() + _SETTLE_TIMEOUT
+    while True:
+        reports = ask(cluster, cluster.group("brokers"))
+        is_starting = any(report.phase in {Phase.BOOTING, Phase.WAITING} for report in reports.values())
+        if not is_starting or broker_phase.waiting_majority(reports) or time.monotonic() >= deadline:
+            return steps(cluster, reports)
+        time.sleep(_POLL_INTERVAL)
 
 
 def ask(cluster: Cluster, hosts: Sequence[str]) -> dict[str, Report]:

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.operations.repair import brokers, store
+from clusterkit.ops.remote import actions
 from clusterkit.ops.state import lock
+from clusterkit.runtime.contract import actions as contract
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -30,6 +32,16 @@ class Outcome:
     repaired: tuple[Step, ...]
     remaining: tuple[Step, ...]
     errors: tuple[ClusterkitError, ...] = ()
+
+    @property
+    def result(self) -> contract.Result:
+        """The outcome, for the audit log and Flower's pages."""
+        if self.repaired:
+            kind = contract.Outcome.PARTLY if self.remaining else contract.Outcome.DONE
+            return contract.Result(kind, f"Repaired: {'; '.join(step.cause for step in self.repaired)}.")
+        if self.remaining:
+            return contract.Result(contract.Outcome.REFUSED, f"Not repaired: {self.remaining[0].cause}.")
+        return contract.Result(contract.Outcome.ALREADY, "There was nothing to repair.")
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `clusterkit repair --json`."""
@@ -54,8 +66,9 @@ def repair(
         DeployError: a step failed.
         ClusterUnhealthyError: a fault remains.
     """
-    with lock.cluster_lock(cluster):
+    with lock.cluster_lock(cluster) as entry, actions.shared(cluster, entry, "repair"):
         outcome = run(lambda: _diagnose(cluster), confirm, accept_loss=accept_loss)
+        entry.conclude(outcome.result)
         show(outcome)
         if outcome.errors:
             raise outcome.errors[0]
