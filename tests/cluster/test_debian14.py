@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from clusterkit.ops.config import topology
+from clusterkit.ops.config import addresses, topology
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import DeadLetterError
 from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.lab import repairs
 from tests.support.lab.labcluster import LabCluster, up_result
 
 pytestmark = [pytest.mark.long, pytest.mark.debian14]
@@ -70,6 +71,16 @@ def test_broker_in_a_minority_refuses_clients_until_it_rejoins(forky: LabCluster
     logged = "\n".join(forky.on(host, log) for host in forky.model.group("brokers"))
     assert "This node has no majority: its clients are sent to the others" in logged
     assert "This node has a majority again, and takes clients" in logged
+
+
+def test_one_repair_ends_a_power_cut_that_the_master_does_not_return_from(forky: LabCluster) -> None:
+    """With Khepri, the brokers need only a majority."""
+
+    def recover(survivors: list[str]) -> None:
+        repairs.follow_status(forky, survivors, "store-master-lost")
+
+    forky.healthy()
+    repairs.lose_host(forky, session.store_master(addresses.resolved(forky.model)), recover)
 
 
 def test_up_starts_a_stopped_broker(forky: LabCluster) -> None:
