@@ -426,8 +426,8 @@ def _move_aside(path: Path, aside: Path, *, is_inventory: bool) -> None:
 
 
 def require_release(cluster: Cluster, wanted: ReleaseEntry | None, built: str) -> None:
-    """Raise `ReleaseError` if a release is ``wanted``, and ``built`` is the id of another."""
-    if wanted and release.original(wanted.id) != release.original(built):
+    """Raise `ReleaseError` if a release is ``wanted``, and ``built`` is the id of other code."""
+    if wanted and not release.is_same_app(wanted.id, built):
         raise ReleaseError(
             f"no service was changed: the cluster ran release {wanted.id} ({wanted.how} by {wanted.who},"
             f" {wanted.when}, from {wanted.source}), but {cluster.app_source} builds release {built}",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.operations.release.canary_rule import STUCK
 from clusterkit.ops.operations.release.canary_runs import Comparison, listed, name_of
+from clusterkit.ops.remote import direct
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
 
@@ -34,6 +35,10 @@ if TYPE_CHECKING:
 INTERVAL: Final = 1.0
 #: The fewest looks at a busy host. The rule needs at least three to stop a release.
 MIN_LOOKS: Final = 5
+#: Seconds after a look at all hosts in which a host's first look is only at its own nodes.
+_OWN_LOOKS: Final = 5.0
+#: The most nodes that get a command one by one. A broadcast needs only one confirmation by the broker.
+_MAX_DIRECT: Final = 16
 #: A new and an old node count as idle if together they started fewer tasks in the last 15 s.
 _MIN_RECENT: Final = 5
 #: Seconds to wait for the nodes' replies, and the number of missed replies after which a node is given up.
@@ -166,7 +171,11 @@ class Watch:
                     return self.refusal
                 with self._lock:
                     is_first = self._looks == first_look
-                    if not self.refusal and (is_first or time.monotonic() - self._looked_at >= INTERVAL):
+                    age = time.monotonic() - self._looked_at
+                    if not self.refusal and is_first and age < _OWN_LOOKS:
+                        first_look -= 1  # it counts only for this host
+                        self._look(partial(_ask, app, connection), of_all=False, only=watched)
+                    elif not self.refusal and (is_first or age >= INTERVAL):
                         self._look(partial(_ask, app, connection), of_all=not is_first)
                     if self.refusal or self._has_seen_enough(watched, start, self._looks - first_look):
                         break
@@ -200,10 +209,10 @@ class Watch:
             for node in busy
         )
 
-    def _look(self, ask: Callable[..., Replies], *, of_all: bool) -> None:
+    def _look(self, ask: Callable[..., Replies], *, of_all: bool, only: Sequence[Pair] = ()) -> None:
         """Ask the nodes, and judge the replies. Only ``of_all`` includes the nodes that are in no pair."""
-        beside = [pair for pair in self._beside if pair.new not in self._unjudged]
-        passed = [pair for pair in self._passed if pair.new not in self._unjudged]
+        beside = [pair for pair in only or self._beside if pair.new not in self._unjudged]
+        passed = [pair for pair in self._passed if pair.new not in self._unjudged and not only]
         owners = {pair.old: pair for pair in beside} | {pair.new: pair for pair in (*beside, *passed)}
         stopped = {pair.old for pair in (*self._beside, *self._passed)}
         others = [
@@ -211,7 +220,8 @@ class Watch:
         ]
         compared = [node for pair in beside for node in (pair.new, pair.old)]
         answers = ask(OUTCOMES_COMMAND, [*owners, *others], compared=compared)
-        self._looks, self._looked_at = self._looks + 1, time.monotonic()
+        if not only:
+            self._looks, self._looked_at = self._looks + 1, time.monotonic()
         for node in (*owners, *others):
             self._missed[node] = 0 if node in answers else self._missed[node] + 1
             self._missed_alone[node] = self._missed_alone[node] + 1 if answers and node not in answers else 0
@@ -263,32 +273,16 @@ def _paused(app: Celery, queues: set[str]) -> set[str]:
         return set()
 
 
-class _AllAnswered(Exception):  # noqa: N818 - not an error
-    """Ends the wait for replies."""
-
-
 def _ask(app: Celery, connection: Connection, command: str, nodes: list[str], **arguments: Any) -> Replies:
     """Return the replies of those ``nodes`` that answer in time; none if the broker is unreachable."""
-    replies: Replies = {}
     if not nodes:  # an empty destination means all nodes
-        return replies
-
-    def receive(reply: Replies) -> None:
-        replies.update(reply)
-        if len(replies) == len(nodes):
-            raise _AllAnswered
-
-    # kombu 5.7 counts a late reply to an earlier command towards `limit`, and would miss a current one.
-    options: dict[str, Any] = {
-        "timeout": _REPLY_TIMEOUT,
-        "limit": _MAX_MISSED * len(nodes),
-        "callback": receive,
-    }
+        return {}
     try:
         connection.connect()  # unlike Celery, this does not retry for as long as the broker is down
-        app.control.broadcast(command, arguments, nodes, connection, reply=True, **options)
-    except _AllAnswered:
-        pass
+        is_direct = len(nodes) <= _MAX_DIRECT and sum(direct.accepting(app, nodes).values()) == len(nodes)
+        return direct.ask(
+            app, connection, command, nodes, timeout=_REPLY_TIMEOUT, arguments=arguments, is_direct=is_direct
+        )
     except Exception:  # noqa: BLE001 - a broker failover is no reason to stop; `remarks` names the nodes
         connection.collect()
-    return replies
+        return {}
