@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import base64
+import fcntl
 import hashlib
-import io
+import json
+import os
 import tarfile
-import tempfile
 import zipfile
-from typing import IO, Any
+from functools import partial
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
 
 from ansible.plugins.action import ActionBase
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
 
 # The archive member that names the app's own wheel.
 _APP = "app.txt"
@@ -26,14 +32,14 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
     wheels: dict[str, dict[str, str]] = {"": {}, "helpers": {}}
     own, python = [], ""
     for member in archive:
-        file = archive.extractfile(member)
         folder, _, name = member.name.rpartition("/")
-        if file and member.name == _APP:
-            own = file.read().decode().split()
+        if member.name == _APP:
+            with _open(archive, member) as file:
+                own = file.read().decode().split()
         elif folder == "python":
             python = member.name
-        elif file and name.endswith(".whl"):
-            with zipfile.ZipFile(file) as wheel:
+        elif name.endswith(".whl"):
+            with _open(archive, member) as file, zipfile.ZipFile(file) as wheel:
                 files = sorted((member.filename, member.file_size, member.CRC) for member in wheel.infolist())
             wheels[folder][member.name] = hashlib.sha256(repr((name, files)).encode()).hexdigest()[:32]
     return {
@@ -44,36 +50,64 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
     }
 
 
+def pack(archive: Path, names: Iterable[str], target: Path) -> None:
+    """Write the tar file `target`, with the members `names` of `archive` as regular files."""
+    with tarfile.open(archive) as whole, tarfile.open(target, "w") as part:
+        for name in names:
+            with _open(whole, whole.getmember(name)) as file:
+                member = tarfile.TarInfo(name)
+                member.size = file.seek(0, os.SEEK_END)
+                file.seek(0)
+                part.addfile(member, file)
+
+
+def _open(archive: tarfile.TarFile, member: tarfile.TarInfo) -> IO[bytes]:
+    """Open a member. A link leads to a file beside the archive (`clusterkit.ops.state.sharing.layer`)."""
+    if member.issym():
+        return Path(os.fsdecode(archive.name or "")).parent.joinpath(member.linkname).open("rb")
+    if file := archive.extractfile(member):
+        return file
+    raise ValueError(f"{member.name} in the release's archive is not a file")
+
+
+def _write_options(archive: Path, target: Path) -> None:
+    """Write the module options that follow from `archive` to `target`, as JSON."""
+    with tarfile.open(archive) as tar:
+        options = describe(tar)
+        small = [name for name in options["app_wheels"] if tar.getmember(name).size <= _MAX_INLINE_BYTES]
+    pack(archive, small, target)
+    target.write_text(json.dumps({**options, "inline": base64.b64encode(target.read_bytes()).decode()}))
+
+
+def _shared(key: object, write: Callable[[Path], None]) -> Path:
+    """Return a temporary file of this playbook. Of all hosts that pass the same `key`, one calls `write`."""
+    path = Path(os.environ["CLUSTERKIT_UPLOADS"], hashlib.sha256(repr(key).encode()).hexdigest())
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not path.exists():
+            write(path.with_suffix(".part"))
+            path.with_suffix(".part").replace(path)
+    return path
+
+
 class ActionModule(ActionBase):
     """Runs the `release_install` module, and reruns the module after uploading any missing wheels."""
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         """Install the release on the host, uploading wheels as needed, and return the module's result."""
         result: dict[str, Any] = super().run(tmp, task_vars)
-        with tarfile.open(self._task.args["archive"]) as archive:
-            arguments = {**self._task.args, **describe(archive)}
-            small = [
-                name for name in arguments["app_wheels"] if archive.getmember(name).size <= _MAX_INLINE_BYTES
-            ]
-            inline = io.BytesIO()
-            _pack(archive, small, inline)
-            encoded = base64.b64encode(inline.getvalue()).decode()
-            found = self._execute_module(module_args={**arguments, "inline": encoded}, task_vars=task_vars)
-            if "missing" in found:
-                folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
-                arguments["upload"] = f"{folder.rstrip('/')}/wheels.tar"
-                try:
-                    with tempfile.NamedTemporaryFile() as file:
-                        _pack(archive, found["missing"], file)
-                        file.flush()
-                        self._transfer_file(file.name, arguments["upload"])
-                    found = self._execute_module(module_args=arguments, task_vars=task_vars)
-                finally:
-                    self._remove_tmp_path(folder)
+        archive = Path(self._task.args["archive"])
+        options = json.loads(_shared(archive, partial(_write_options, archive)).read_bytes())
+        arguments = {**self._task.args, **options}
+        found = self._execute_module(module_args=arguments, task_vars=task_vars)
+        if "missing" in found:
+            missing = sorted(found["missing"])
+            upload = _shared((archive, missing), partial(pack, archive, missing))
+            folder = self._connection._shell.tmpdir or self._make_tmp_path()  # noqa: SLF001 - as Ansible's do
+            arguments |= {"upload": f"{folder.rstrip('/')}/wheels.tar", "inline": ""}
+            try:
+                self._transfer_file(str(upload), arguments["upload"])
+                found = self._execute_module(module_args=arguments, task_vars=task_vars)
+            finally:
+                self._remove_tmp_path(folder)
         return {**result, **found}
-
-
-def _pack(archive: tarfile.TarFile, names: list[str], file: IO[bytes]) -> None:
-    with tarfile.open(fileobj=file, mode="w") as part:
-        for name in names:
-            part.addfile(archive.getmember(name), archive.extractfile(name))

@@ -85,10 +85,14 @@ class LiveCluster(LocalCluster):
             (archive,) = built.archives.values()
             app = App(model, secrets.of(model), app_environment.load(model), built.id)
             entry = release_role.entries(app, {"": archive}, {"": helpers.environment(archive)})[""]
+            action = runpy.run_path(f"{roles.ANSIBLE}/plugins/action/release_install.py")
             with tarfile.open(archive) as tar:
-                entry |= runpy.run_path(f"{roles.ANSIBLE}/plugins/action/release_install.py")["describe"](tar)
-            entry |= {"directory": str(releases), "upload": str(archive)}
-            self.write_files(roles.apply("release_install", **entry)["manifest"]["tasks"])
+                entry |= action["describe"](tar) | {"directory": str(releases)}
+            result = roles.apply("release_install", **entry)
+            if "missing" in result:
+                action["pack"](archive, result["missing"], upload := common.state_dir / "upload.tar")
+                result = roles.apply("release_install", upload=str(upload), **entry)
+            self.write_files(result["manifest"]["tasks"])
             # The next installation links the packages that it has in common with this one.
             (releases / "current").unlink(missing_ok=True)
             (releases / "current").symlink_to(built.id)

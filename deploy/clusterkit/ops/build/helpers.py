@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import tarfile
 import zipfile
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +14,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build.wheels import metadata, name_of
+from clusterkit.ops.state.sharing import layer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,10 +41,8 @@ def environment(archive: Path) -> str:
     The name depends on the host's platform and on the files in these wheels, but not on the app.
     """
     files = []
-    with tarfile.open(archive) as tar:
-        for member in tar:
-            if member.name.startswith("helpers/") and (file := tar.extractfile(member)):
-                with zipfile.ZipFile(file) as wheel:
-                    files += [(member.filename, member.file_size, member.CRC) for member in wheel.infolist()]
+    for _, file in layer.members(archive, "helpers/"):
+        with zipfile.ZipFile(file) as wheel:
+            files += [(member.filename, member.file_size, member.CRC) for member in wheel.infolist()]
     key = repr((archive.stem.partition("-")[2], sorted(files)))
     return f"environments/{hashlib.sha256(key.encode()).hexdigest()[:12]}"

@@ -1,10 +1,11 @@
-"""Delete old release archives from a cluster's state directory. A large app's archive has hundreds of MB."""
+"""Delete old release archives, and the wheels that only they need, from a cluster's state directory."""
 
 from __future__ import annotations
 
 import json
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.state.sharing import layer
 from clusterkit.ops.state.sharing.archives import KEEP_DEPLOYED
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ def prune(builds: Path, deployed: Sequence[str], built: str) -> None:
     for key in (*builds.glob("sources-*.json"), *builds.glob("requirements-*.json")):
         if json.loads(key.read_text())["release"] not in kept:
             key.unlink()
+    layer.prune(builds, lambda: builds.glob("*-cp*.tar"))
 
 
 def _last(ids: Sequence[str], count: int) -> set[str]:

@@ -2,7 +2,8 @@
 
 A release contains the app, the clusterkit runtime, Flower and their dependencies. It also bundles Python if
 the app cannot use the host's own. There is one archive per Python version and architecture of the hosts. The
-release's id is a digest of its contents, so rebuilding an unchanged app gives the same id.
+release's id is a digest of the app and of all other wheels, so equal ids mean equal wheels. A build keeps the
+deployed versions of the dependencies (`inherited`), so an unchanged app gives the same id on every machine.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import json
 import re
 import tempfile
 import zipfile
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +26,7 @@ from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel
 from clusterkit.ops.build import (
     app_wheel,
     dependencies,
+    inherited,
     interpreter,
     plain_folder,
     project,
@@ -36,13 +39,13 @@ from clusterkit.ops.build import (
 from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.prune import prune
 from clusterkit.ops.build.resolver import Additions
-from clusterkit.ops.build.wheels import Target, own_target
+from clusterkit.ops.build.wheels import Target, content_digest, own_target
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import project_root
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.ops.state.sharing import shared
-from clusterkit.ops.state.sharing.archives import KEEP_DEPLOYED
+from clusterkit.ops.state.sharing import layer, shared
+from clusterkit.ops.state.sharing.archives import IDENTITY, KEEP_DEPLOYED
 
 if TYPE_CHECKING:
     from clusterkit.ops.build.app_wheel import App
@@ -53,6 +56,8 @@ __all__ = ["Release", "Target", "build", "existing", "own_target"]
 Report = Callable[[str], None]
 #: The source of the runtime library that workers and producers install.
 RUNTIME: Final = resources.KIT / "deploy" / "clusterkit" / "runtime"
+#: The first digits of a release's id, which do not depend on how its dependencies were resolved.
+_APP_DIGITS: Final = 6
 #: Pools that need the package of the same name.
 _GREEN_POOLS: Final = frozenset({"gevent", "eventlet"})
 
@@ -72,11 +77,14 @@ class Release:
     commit: str = field(default="", compare=False)
 
 
-def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda _: None) -> Release:
+def build(
+    cluster: Cluster, targets: Collection[Target], report: Report = lambda _: None, *, upgrade: bool = False
+) -> Release:
     """Build a release of the app for the platforms ``targets``, or return the release from the cache.
 
     ``report`` receives progress messages. clusterkit's runtime library and its dependencies are cached for
-    all clusters in ``.cluster/wheels``. Releases are cached in the cluster's state directory.
+    all clusters in ``.cluster/wheels``. Releases are cached in the cluster's state directory. With
+    ``upgrade``, dependencies get the newest allowed versions instead of the deployed ones.
 
     Raises:
         ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
@@ -85,21 +93,14 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     lock = resources.KIT / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
     durable.make_directory(builds)
-    fingerprint = [
-        _fingerprint(cluster.app, cluster.dependency_files, Selection.of(cluster)),
-        cluster.celery_app,
-        tree_digest(RUNTIME),
-        _file_digest(lock),
-    ]
-    additions, settings = _additions(cluster), _settings(cluster)
-    fingerprint += [cluster.app.extras, *cluster.app.requirements, repr(additions), repr(settings)]
-    sources = _digest([*fingerprint, cluster.python, interpreter.digest(), str(own_target())])
     # The source fingerprint is only a cache key. The release id is derived from the built contents.
-    known = builds / f"sources-{sources}.json"
-    if found := _built_before(known, targets):
+    known = builds / f"sources-{_sources_digest(cluster, lock)}.json"
+    running = inherited.read(cluster, partial(targets_of, cluster))
+    basis = inherited.Deployed() if upgrade else running
+    if not upgrade and (found := _built_before(known, targets, running)):
         return found
     with tempfile.TemporaryDirectory(dir=builds) as temporary, ThreadPoolExecutor() as pool:
-        work = Path(temporary)
+        work, additions, settings = Path(temporary), _additions(cluster), _settings(cluster)
         report("building the app and the clusterkit runtime; fetching wheels")
         app_future = pool.submit(python_version.build_app, cluster, targets, work / "app", report)
         runtime = pool.submit(runtime_wheel, cluster.root)
@@ -115,44 +116,98 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         for shipped in filter(None, (target.shipped for target in runs_on.values())):
             report(f"fetching Python {shipped.version} from conda-forge")
             shipped.archive()
-        kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock), repr(additions)]
-        kit_digests += [repr(wanted), interpreter.digest(), repr(settings)]
-        remarks = list(app.remarks)
-        built = _release(builds, _digest([*_contents(app), *kit_digests]), targets)
-        missing = {
-            target: work / f"{target}.tar" for target, place in built.archives.items() if not place.exists()
-        }
+        kit_digests = [content_digest(runtime.result()), _file_digest(lock), interpreter.digest()]
+        kit_digests += map(repr, (additions, wanted, settings))
+        remarks = [*app.remarks, *basis.remarks]
+        archives = {target: work / f"{target}.tar" for target in targets}
         # Reuse the resolved dependencies as long as the app's requirements are unchanged.
         resolved = builds / f"requirements-{_digest([wheelhouse.requirements(app), *kit_digests])}.json"
-        if _same_siblings(resolved, app) and (earlier := _built_before(resolved, missing)):
-            for target, archive in missing.items():
-                wheelhouse.repack(archive, app, earlier.archives[target])
-            siblings, pinned = json.loads(resolved.read_text())["beside"], True
+        can_reuse = not upgrade and _same_siblings(resolved, app)
+        if can_reuse and (earlier := _built_before(resolved, targets, running)):
+            for target, archive in archives.items():
+                wheelhouse.with_app(archive, app, earlier.archives[target])
+            digests, siblings, pinned = (
+                _dependencies(earlier),
+                json.loads(resolved.read_text())["beside"],
+                True,
+            )
         else:
             inputs = wheelhouse.Inputs(app, runtime.result(), additions, cache / "packages", report, settings)
             packed = [
-                pool.submit(wheelhouse.pack, archive, inputs, kit[runs_on[host]].result(), runs_on[host])
-                for host, archive in missing.items()
+                pool.submit(
+                    wheelhouse.pack,
+                    archive,
+                    inputs,
+                    kit[runs_on[host]].result(),
+                    runs_on[host],
+                    basis.on(host),
+                )
+                for host, archive in archives.items()
             ]
-            siblings = {
-                str(folder): tree_digest(folder) for done in packed for folder in done.result().siblings
-            }
+            siblings = {str(path): _local_digest(path) for done in packed for path in done.result().siblings}
             pinned = all(done.result().pinned for done in packed)
             remarks += [remark for done in packed for remark in done.result().remarks]
-        if siblings:
-            built = _release(builds, _digest([built.id, *sorted(siblings.values())]), targets)
-        for target, archive in missing.items():
-            wheelhouse.complete(archive, runtime.result(), kit[target].result(), runs_on[target])
-            durable.move(archive, built.archives[target])
-        if missing and pinned:
-            _save(resolved, {"release": built.id, "beside": siblings, "app": str(app.folder)}, work)
+            digests = {
+                host: wheelhouse.complete(archive, runtime.result(), kit[host].result(), runs_on[host])
+                for host, archive in archives.items()
+            }
+        own = _digest([*_contents(app), *kit_digests, *sorted(siblings.values())])
+        built = _release(builds, _id_of(own, digests, running), targets)
+        for target, archive in archives.items():
+            wheelhouse.identify(archive, own, digests[target])
+            _keep(archive, built.archives[target])
+        entry: dict[str, object] = {"release": built.id, "basis": basis.digest}
+        if pinned:
+            _save(resolved, {**entry, "beside": siblings, "app": str(app.folder)}, work)
         # For a git source, the commit already identifies the sibling projects.
         recorded = siblings if cluster.app.kind == "path" else {}
         notes = tuple(dict.fromkeys(remarks))
         commit = repository.described(app.folder)
-        _save(known, {"release": built.id, "beside": recorded, "notes": notes, "commit": commit}, work)
+        _save(known, {**entry, "beside": recorded, "notes": notes, "commit": commit}, work)
     prune(builds, [entry.id for entry in Record.load(cluster).entries], built.id)
     return replace(built, remarks=notes, notes=notes, commit=commit)
+
+
+def _sources_digest(cluster: Cluster, lock: Path) -> str:
+    """Return a digest of the inputs of a build. ``lock`` is clusterkit's own lock file."""
+    app = _fingerprint(cluster.app, cluster.dependency_files, Selection.of(cluster))
+    parts = [app, cluster.celery_app, cluster.app.extras, *cluster.app.requirements, cluster.python]
+    kit = [tree_digest(RUNTIME), _file_digest(lock), interpreter.digest(), str(own_target())]
+    return _digest([*parts, *kit, repr(_additions(cluster)), repr(_settings(cluster))])
+
+
+def _id_of(app: str, digests: Mapping[Target, str], running: inherited.Deployed) -> str:
+    """Return the id of the release that has the digest ``app``, and dependencies with these ``digests``.
+
+    The ``running`` release keeps its id when it gains or loses a platform, or a new host would replace the
+    nodes of all others.
+    """
+    if {archive.app for archive in running.platforms.values()} == {app} and running.has(digests):
+        return original(running.id)
+    whole = _digest([app, *(f"{target} {digest}" for target, digest in sorted(digests.items()))])
+    return app[:_APP_DIGITS] + whole[_APP_DIGITS:]
+
+
+def is_same_app(first: str, second: str) -> bool:
+    """Return whether two releases, given by id, differ at most in their unpinned or compiled dependencies."""
+    return first[:_APP_DIGITS] == second[:_APP_DIGITS]
+
+
+def _keep(archive: Path, place: Path) -> None:
+    """Move ``archive`` to ``place``, unless that has the same contents, which a deployment may be reading."""
+    if not layer.is_complete(place) or layer.read(place, IDENTITY) != layer.read(archive, IDENTITY):
+        layer.move(archive, place)
+
+
+def _dependencies(built: Release) -> dict[Target, str]:
+    """Return the digest of a release's dependencies for each of its platforms."""
+    identities = {target: layer.read(archive, IDENTITY) for target, archive in built.archives.items()}
+    return {target: identity.decode().partition(" ")[2] for target, identity in identities.items()}
+
+
+def _local_digest(path: Path) -> str:
+    """Return the digest of a local project or wheel, which is empty if it does not exist."""
+    return tree_digest(path) if path.is_dir() else content_digest(path) if zipfile.is_zipfile(path) else ""
 
 
 def _save(path: Path, entry: dict[str, object], work: Path) -> None:
@@ -194,7 +249,7 @@ def check_pools(cluster: Cluster, built: Release) -> None:
             raise ReleaseError(
                 f"release {built.id} was built without {missing}, which the `pool` setting"
                 " of a worker node now requires",
-                next_step=f"run {cluster.command('cluster release')} to build and deploy a release with"
+                next_step=f"run {cluster.command('release')} to build and deploy a release with"
                 f" {missing} (pass --app-source for an older app version), or revert `pool` in the inventory",
             )
 
@@ -231,10 +286,11 @@ def runtime_wheel(root: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
+def _built_before(known: Path, targets: Collection[Target], running: inherited.Deployed) -> Release | None:
     """Return the release that the cache file ``known`` names, if the release can be reused.
 
-    Return None if a local dependency has changed, or if an archive for one of the ``targets`` is missing.
+    Return None if a local dependency has changed, if an archive for one of the ``targets`` is missing, or if
+    other dependencies have been deployed since.
     """
     if not known.exists():
         return None
@@ -244,9 +300,12 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
         notes=tuple(recorded.get("notes", ())),
         commit=recorded.get("commit", ""),
     )
-    siblings = {Path(folder): digest for folder, digest in recorded.get("beside", {}).items()}
-    same = all(folder.is_dir() and tree_digest(folder) == digest for folder, digest in siblings.items())
-    return built if same and all(archive.exists() for archive in built.archives.values()) else None
+    if any(_local_digest(Path(path)) != digest for path, digest in recorded.get("beside", {}).items()):
+        return None
+    if not all(map(layer.is_complete, built.archives.values())):
+        return None
+    is_deployed = built.archives.keys() <= running.platforms.keys() and running.has(_dependencies(built))
+    return built if is_deployed or recorded.get("basis") == running.digest else None
 
 
 def _same_siblings(resolved: Path, app: App) -> bool:
@@ -267,12 +326,12 @@ def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> 
     """
     shared.fetch(cluster, release_id)
     found = _release(cluster.state_dir / "builds", release_id, targets)
-    missing = [str(target) for target, archive in found.archives.items() if not archive.exists()]
+    missing = [str(target) for target, archive in found.archives.items() if not layer.is_complete(archive)]
     if missing:
         raise ReleaseError(
             f"cannot find a build of release {release_id} for {', '.join(missing)}",
             next_step=f"choose another release from {cluster.command('cluster releases')} (the last"
-            f" {KEEP_DEPLOYED} are kept), or run {cluster.command('cluster release')} to build and deploy a"
+            f" {KEEP_DEPLOYED} are kept), or run {cluster.command('release')} to build and deploy a"
             " new one",
         )
     return found
@@ -308,8 +367,7 @@ def twin(cluster: Cluster, release_id: str) -> str:
     if not archives:
         raise ReleaseError(
             f"cannot redeploy release {release_id}: its archive is missing from {builds}",
-            next_step=f"run {cluster.command('cluster release')} to build and deploy a release,"
-            " then try again",
+            next_step=f"run {cluster.command('release')} to build and deploy a release, then try again",
         )
     for archive in archives:
         copy = builds / archive.name.replace(release_id, name, 1)
@@ -324,7 +382,7 @@ def _release(builds: Path, release_id: str, targets: Collection[Target]) -> Rele
 
 def _contents(app: App) -> list[str]:
     lists = [*map(_file_digest, app.dependency_files), app.lines_digest]
-    return [_wheel_digest(app.wheel), app.extras, *app.packages, *lists]
+    return [content_digest(app.wheel), app.extras, *app.packages, *lists]
 
 
 def _check_source(cluster: Cluster) -> None:
@@ -401,13 +459,3 @@ def tree_digest(top: Path, without: Collection[Path] = ()) -> str:
             if path.is_file():
                 lines.append(f"{path.relative_to(top)} {_file_digest(path)}")
     return _digest(lines)
-
-
-def _wheel_digest(wheel: Path) -> str:
-    """Return a digest of the names and contents of the files in a wheel.
-
-    Timestamps and empty folders are ignored, so that two git clones of the same code give the same digest.
-    """
-    with zipfile.ZipFile(wheel) as archive:
-        files = (info for info in archive.infolist() if not info.is_dir())
-        return _digest(sorted(f"{info.filename} {info.CRC:08x}" for info in files))

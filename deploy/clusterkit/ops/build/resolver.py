@@ -1,7 +1,7 @@
 """Choose the versions of the app's dependencies with uv.
 
 A package's version is decided by, in order of precedence: the inventory's `dependency_overrides`, the app's
-lock file or requirements, and clusterkit's lock file. Otherwise the newest version is used.
+lock file or requirements, clusterkit's lock file, and the deployed release. Otherwise it is the newest.
 clusterkit itself requires only the version ranges in its runtime library's ``pyproject.toml``.
 """
 
@@ -96,9 +96,20 @@ class Resolver:
 
     ``runtime`` is that library's wheel. ``target`` describes the Python and platform of the hosts. ``kit`` is
     a folder with wheels of clusterkit's own dependencies, whose versions are preferred if the app allows.
+    So are the ``deployed`` versions, by name.
     """
 
-    def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
+    def __init__(  # noqa: PLR0913 - the inputs of a resolution
+        self,
+        app: App,
+        runtime: Path,
+        kit: Path,
+        target: Target,
+        additions: Additions,
+        *,
+        deployed: Mapping[str, str],
+    ) -> None:
+        self._deployed = deployed
         self._app, self._runtime, self.kit = app, runtime, kit
         self.target, self._additions = target, additions
         self._overridden = {canonicalize_name(Requirement(override).name) for override in additions.overrides}
@@ -292,7 +303,7 @@ class Resolver:
         with tempfile.TemporaryDirectory() as temporary:
             # uv prefers the versions that are already in its output file.
             output = Path(temporary, "resolved.txt")
-            output.write_text("\n".join(_exactly(request.preferred)))
+            output.write_text("\n".join((*_exactly(request.preferred), *_exactly(self._deployed))))
             return self._run(replace(request, options=options), output).splitlines()
 
     def _run(self, request: _Request, output: Path) -> str:

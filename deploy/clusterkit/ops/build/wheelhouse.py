@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import json
 import re
 import tarfile
 import tempfile
 import zipfile
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import dependencies, helpers, plain_folder
+from clusterkit.ops.build import dependencies, helpers, inherited, plain_folder, project
 from clusterkit.ops.build.app_wheel import build
 from clusterkit.ops.build.packages import CompileError, Fetcher
 from clusterkit.ops.build.resolver import Resolver, pins
-from clusterkit.ops.build.wheels import metadata, name_of, version_of
+from clusterkit.ops.build.wheels import content_digest, metadata, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.state.sharing import layer
+from clusterkit.ops.state.sharing.archives import APP, IDENTITY
 from clusterkit.runtime.core.config.app_setup import SETTINGS_FILE, SETTINGS_PACKAGE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from clusterkit.ops.build.app_wheel import App
     from clusterkit.ops.build.resolver import Additions
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 #: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
+#: A URL that always gives the same file.
+_HASHED_URL: Final = re.compile(r"\S+ @ https?://\S+#sha256=[0-9a-f]{64}")
 _ADDED: Final = "added.txt"
 _SETTINGS_WHEEL: Final = f"{SETTINGS_PACKAGE}-0-py3-none-any.whl"
 _SETTINGS_FOLDER: Final = f"{SETTINGS_PACKAGE}-0.dist-info"
@@ -43,9 +47,9 @@ class Resolved:
     """The result of resolving an app's dependencies: warnings, and which dependencies may change later."""
 
     siblings: frozenset[Path]
-    """Folders of other local projects that the app depends on, as in a monorepo."""
+    """Folders of other local projects that the app depends on, as in a monorepo, and local wheels."""
     pinned: bool
-    """Whether all other dependencies are pinned index versions, not URLs or files, which can change."""
+    """Whether all other dependencies are pinned index versions, not URLs or other files, which can change."""
     remarks: tuple[str, ...]
     """Warnings about the chosen versions."""
 
@@ -65,21 +69,28 @@ class Inputs:
     """The inventory keys that the release records, if they are set. See `recorded_settings`."""
 
 
-def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
+def pack(
+    archive: Path,
+    inputs: Inputs,
+    kit: Path,
+    target: Target,
+    running: inherited.Archive = inherited.Archive(),  # noqa: B008 - immutable
+) -> Resolved:
     """Write a tar ``archive`` of the app's wheel and all its dependencies for the platform ``target``.
 
     ``kit`` is a folder with the wheels of clusterkit's own dependencies, such as Celery. A wheel from that
-    folder is used whenever its version satisfies the app's requirements.
+    folder is used whenever its version satisfies the app's requirements. So are the versions of ``running``.
+    The dependencies are stored beside the archive (`layer`).
 
     Raises:
         ReleaseError: the requirements conflict, or a dependency is unavailable for ``target``.
     """
     inputs.report(f"resolving the app's dependencies for Python {target.python}")
-    resolver = Resolver(inputs.app, inputs.runtime, kit, target, inputs.additions)
+    resolver = Resolver(inputs.app, inputs.runtime, kit, target, inputs.additions, deployed=running.versions)
     lines = resolver.resolve()
     resolver.check_excluded(lines)
     try:
-        return _pack(archive, inputs, resolver, lines)
+        return _pack(archive, inputs, resolver, lines, running)
     except CompileError as error:
         if not error.names <= pins(lines).keys():
             raise resolver.with_cure(error, error.reasons) from None
@@ -88,15 +99,17 @@ def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
         except ReleaseError:
             raise resolver.with_cure(error, error.reasons) from None
         names = ", ".join(sorted(error.names))
-    resolved = _pack(archive, inputs, resolver, lines)
+    resolved = _pack(archive, inputs, resolver, lines, running)
     remark = f"{names} could not be built from source, so the release has an older version that has a wheel"
     return replace(resolved, remarks=(*resolved.remarks, remark))
 
 
-def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -> Resolved:
+def _pack(
+    archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str], running: inherited.Archive
+) -> Resolved:
     app, kit = inputs.app, {_pin(wheel): wheel for wheel in resolver.kit.glob("*.whl")}
     options = [line for line in lines if line.startswith("--")]
-    present, missing, siblings = [inputs.runtime], [], set()
+    present, missing, siblings, local = [inputs.runtime], [], set(), {}
     for line in lines:
         match = _PROJECT.fullmatch(line)
         place = Path(app.folder or "/", unquote(match["path"])).resolve() if match else None
@@ -106,6 +119,8 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
             present.append(kit[line])
         elif line and line not in options:
             missing.append(line)
+            if place and place.suffix == ".whl":
+                local[line] = place
     with tempfile.TemporaryDirectory(dir=archive.parent) as temporary:
         folder = Path(temporary)
         for sibling in siblings:
@@ -113,9 +128,13 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
             selection = app.selection.starting_at(app.folder)
             wheel = build(sibling, folder / "sibling", resolver.target.builder(), selection)
             wheel.rename(folder / wheel.name)
-        if missing:
+        offers = resolver.files(lines) if missing else {}
+        sdists = _sdists(missing, offers, resolver)
+        if wanted := [
+            line for line in missing if not (line in sdists and running.compiled(sdists[line], folder))
+        ]:
             fetcher = Fetcher(folder, inputs.cache, resolver.target, options, app.folder, inputs.report)
-            fetcher.fetch(missing, resolver.files(lines), resolver.hashes)
+            fetcher.fetch(wanted, offers, resolver.hashes)
         files = [*present, *folder.glob("*.whl")]
         resolver.hashes.check_unlisted(missing, _added_requirements(inputs), files, resolver.target)
         if inputs.settings:
@@ -123,9 +142,31 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
         inputs.report("packing the release")
         with tarfile.open(archive, "w") as tar:
             for wheel in sorted([*present, *folder.glob("*.whl")], key=name_of):
-                tar.add(wheel, arcname=wheel.name)
-            _add_app(tar, app, resolver.added(lines))
-    return Resolved(frozenset(siblings), len(pins(missing)) == len(missing), tuple(resolver.remarks(lines)))
+                _link(tar, archive.parent, wheel.name, wheel)
+            names = {name_of(wheel): wheel.name for wheel in files}
+            compiled = (f"{sdist} {names[line.partition('==')[0]]}" for line, sdist in sdists.items())
+            _add_lines(tar, inherited.COMPILED, compiled)
+            _add_lines(tar, _ADDED, resolver.added(lines))
+            _add_app(tar, app)
+    pinned = all(pins([line]) or line in local or _HASHED_URL.fullmatch(line) for line in missing)
+    return Resolved(frozenset({*siblings, *local.values()}), pinned, tuple(resolver.remarks(lines)))
+
+
+def _sdists(lines: list[str], offers: Mapping[str, dict[str, Any]], resolver: Resolver) -> dict[str, str]:
+    """Return the hash of the source distribution and the platform, for those ``lines`` that have no wheel."""
+    files = {
+        line: resolver.hashes.of(line).choose(offers.get(line.partition("==")[0], {}), resolver.target)
+        for line in lines
+    }
+    return {
+        line: f"{file.sha256}-{resolver.target}" for line, file in files.items() if file and not file.is_wheel
+    }
+
+
+def _link(tar: tarfile.TarFile, folder: Path, name: str, path: Path) -> None:
+    with path.open("rb") as file:
+        chunks = layer.chunks_of(file)
+    layer.link(tar, name, layer.store(folder, chunks, partial(project.hard_link, path)))
 
 
 def _added_requirements(inputs: Inputs) -> list[str]:
@@ -160,28 +201,28 @@ def _record_settings(settings: Mapping[str, object], folder: Path) -> None:
 
 def recorded_settings(archive: Path) -> object:
     """Return the `Inputs.settings` that a release's ``archive`` was built with."""
-    with tarfile.open(archive) as tar:
-        if _SETTINGS_WHEEL not in tar.getnames() or not (file := tar.extractfile(_SETTINGS_WHEEL)):
-            return {}
+    for _, file in layer.members(archive, _SETTINGS_WHEEL):
         with zipfile.ZipFile(file) as wheel:
             return json.loads(wheel.read(f"{_SETTINGS_FOLDER}/{SETTINGS_FILE}"))
+    return {}
 
 
-def repack(archive: Path, app: App, earlier: Path) -> None:
-    """Write ``archive`` with the app's new wheel and the dependency wheels of the archive ``earlier``."""
+def with_app(archive: Path, app: App, earlier: Path) -> None:
+    """Write ``archive`` with the app's new wheel, and with links to the dependencies of ``earlier``."""
+    replaced = {*layer.read(earlier, APP).decode().split(), APP, inherited.VERSIONS, IDENTITY}
     with tarfile.open(earlier) as old, tarfile.open(archive, "w") as tar:
-        for wheel in _wheels(old):
-            if name_of(wheel) != name_of(app.wheel):
-                tar.addfile(old.getmember(wheel.name), old.extractfile(wheel.name))
-        _add_app(tar, app, added(earlier))
+        for member in old:
+            if member.name not in replaced:
+                tar.addfile(member, None if member.issym() else old.extractfile(member))
+        _add_app(tar, app)
 
 
-def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
-    """Add Flower, the metrics exporter and any bundled Python interpreter to a release's ``archive``.
+def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> str:
+    """Add Flower, the metrics exporter and any bundled Python interpreter to the ``archive`` of `pack`.
 
     ``runtime`` is the wheel of clusterkit's runtime library, which contains the exporter. ``kit`` is the
-    folder of clusterkit's downloaded dependencies. Raise `ReleaseError` if the interpreter cannot be
-    downloaded.
+    folder of clusterkit's downloaded dependencies. Return a digest of everything but the app. Raise
+    `ReleaseError` if the interpreter cannot be downloaded.
     """
     files = {f"helpers/{wheel.name}": wheel for wheel in (*helpers.wheels(kit), runtime)}
     if target.shipped:
@@ -189,7 +230,19 @@ def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
         files[f"python/{python.name}"] = python
     with tarfile.open(archive, "a") as tar:
         for name, path in files.items():
-            tar.add(path, name)
+            _link(tar, archive.parent, name, path)
+    # An interpreter's name has the digest of its packages.
+    contents = [
+        (name, content_digest(path) if name.endswith(".whl") else "")
+        for name, path in sorted(layer.linked(archive).items())
+    ]
+    return hashlib.sha256(repr(contents).encode()).hexdigest()[:12]
+
+
+def identify(archive: Path, app: str, dependencies: str) -> None:
+    """Record the digests of the ``app`` and of its ``dependencies`` in ``archive``."""
+    with tarfile.open(archive, "a") as tar:
+        layer.add(tar, IDENTITY, f"{app} {dependencies}".encode())
 
 
 def shipped_python(archive: Path) -> str:
@@ -207,27 +260,23 @@ def versions(archive: Path) -> dict[str, str]:
 
 def added(archive: Path) -> list[str]:
     """Return the names of the packages in a release's ``archive`` that only clusterkit requires."""
-    with tarfile.open(archive) as tar:
-        file = tar.extractfile(_ADDED)
-        return file.read().decode().split() if file else []
+    return layer.read(archive, _ADDED).decode().split()
 
 
 def _wheels(tar: tarfile.TarFile) -> list[Path]:
     return [Path(name) for name in tar.getnames() if name.endswith(".whl") and "/" not in name]
 
 
-def _add_app(tar: tarfile.TarFile, app: App, added_packages: list[str]) -> None:
-    tar.add(app.wheel, arcname=app.wheel.name)
-    lists = {
-        "requirements.txt": [_pin(wheel) for wheel in sorted(_wheels(tar))],
-        # Hosts share all other wheels between releases (role release).
-        "app.txt": [app.wheel.name],
-        _ADDED: added_packages,
-    }
-    for name, lines in lists.items():
-        member, content = tarfile.TarInfo(name), "".join(f"{line}\n" for line in lines).encode()
-        member.size = len(content)
-        tar.addfile(member, io.BytesIO(content))
+def _add_app(tar: tarfile.TarFile, app: App) -> None:
+    with app.wheel.open("rb") as file:  # a wheel that `app_source` names may be a link
+        tar.addfile(tar.gettarinfo(arcname=app.wheel.name, fileobj=file), file)
+    _add_lines(tar, inherited.VERSIONS, [_pin(wheel) for wheel in sorted(_wheels(tar))])
+    # Hosts share all other wheels between releases (role release).
+    _add_lines(tar, APP, [app.wheel.name])
+
+
+def _add_lines(tar: tarfile.TarFile, name: str, lines: Iterable[str]) -> None:
+    layer.add(tar, name, "".join(f"{line}\n" for line in lines).encode())
 
 
 def requirements(app: App) -> str:

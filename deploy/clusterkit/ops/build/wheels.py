@@ -122,6 +122,18 @@ def metadata(wheel: Path) -> str:
         )
 
 
+def content_digest(wheel: Path) -> str:
+    """Return a digest of the names and contents of the files in a wheel, from the wheel's own list of them.
+
+    Timestamps and empty folders are ignored, so that two git clones of the same code give the same digest.
+    """
+    with zipfile.ZipFile(wheel) as archive:
+        files = sorted(
+            (info.filename, info.file_size, info.CRC) for info in archive.infolist() if not info.is_dir()
+        )
+    return hashlib.sha256(repr(files).encode()).hexdigest()[:12]
+
+
 def name_of(wheel: Path) -> str:
     """Return the normalized package name in a wheel's file name."""
     return parse_wheel_filename(wheel.name)[0]

@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import subprocess
-import tarfile
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.state.credentials import app_environment
+from clusterkit.ops.state.sharing import layer
 from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime.release.environment import VARIABLE
 
@@ -81,8 +81,7 @@ def sources(cluster: Cluster, release: Release, debian: ComposeRelease) -> Sourc
         for file in (*(folder / context).iterdir(), folder / "start")
     }
     (archive,) = release.archives.values()
-    with tarfile.open(archive) as tar:
-        members = {member.name: file.read() for member in tar if (file := tar.extractfile(member))}
+    members = {name: file.read() for name, file in layer.members(archive)}
     app = members["app.txt"].decode().strip()
     files[f"worker/wheels/app/{app}"] = members.pop(app)
     files["worker/wheels/app/release"] = f"{release.id}\n".encode()

@@ -368,14 +368,18 @@ class _Process:
         self._events, self._canceled = artifacts / "events", threading.Event()
         with contextlib.ExitStack() as cleanup:
             self._threads = cleanup.enter_context(ThreadPoolExecutor(2))
-            watched = cleanup.enter_context(orphans.watched(artifacts))
+            # Not in Ansible's own temporary folder, which stays behind after Ctrl-C. They can be large.
+            (uploads := artifacts / "uploads").mkdir()
+            cleanup.callback(shutil.rmtree, uploads, ignore_errors=True)
+            own = cleanup.enter_context(orphans.watched(artifacts))
+            own |= {"CLUSTERKIT_UPLOADS": str(uploads), "CLUSTERKIT_EVENTS": str(self._events)}
             runner = self._runner = ansible_runner.interface.init_runner(
                 private_data_dir=str(work),
                 ident=artifacts.name,
                 binary=sys.executable,
                 inventory=str(cluster.generated_hosts or cluster.directory),
                 cmdline=shlex.join([str(_LAUNCHER), *arguments, "--extra-vars", f"@{self._pipe}"]),
-                envvars={**_environment(cluster), **watched, "CLUSTERKIT_EVENTS": str(self._events)},
+                envvars={**_environment(cluster), **own},
                 # ansible-runner's own events pass through files, and ansible-core 2.22 masks their results.
                 omit_event_data=True,
                 event_handler=lambda _: False,

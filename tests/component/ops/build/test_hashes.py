@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-import tarfile
 
 import pytest
 
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.state.sharing import layer
 from tests.component.ops.build.test_locks import MAIN, SHAPES, shop  # noqa: F401 - the fixture
 from tests.component.ops.build.test_wheelhouse import sdist, wheel
 
@@ -55,8 +55,7 @@ def other_file(shop, name, *needs):
 
 
 def shipped(shop, name):
-    with tarfile.open(shop.top / "release.tar") as tar:
-        return {file: tar.extractfile(file).read() for file in tar.getnames() if file.startswith(f"{name}-")}
+    return {member: file.read() for member, file in layer.members(shop.top / "release.tar", f"{name}-")}
 
 
 @pytest.mark.parametrize("source", ["uv", "poetry", "pipenv", "--hash"])

@@ -14,6 +14,7 @@ from clusterkit.ops.build import conda, interpreter, python_version, release, re
 from clusterkit.ops.build.python_version import Wanted
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.state.sharing import layer
 from tests.component.ops.build.test_release import cluster
 from tests.component.ops.build.test_wheelhouse import wheel
 from tests.support.servers.ports import free_ports
@@ -130,14 +131,12 @@ def test_compiles_the_app_and_its_sdists_with_the_shipped_python(tmp_path: Path)
     built = release.build(settings, [OWN])
     assert wheelhouse.shipped_python(built.archives[OWN]) == OTHER
     digits = OTHER.replace(".", "")
-    with tarfile.open(built.archives[OWN]) as tar:
-        for name in ("plain", "fast"):
-            file = tar.extractfile(f"{name}-1-cp{digits}-cp{digits}-linux_{OWN.machine}.whl")
-            assert file
-            with zipfile.ZipFile(io.BytesIO(file.read())) as compiled:
-                library = compiled.read(f"{name}.cpython-{digits}-{OWN.machine}-linux-gnu.so")
-            search_path = Path(interpreter.executable(OTHER)).parents[1] / "lib"
-            assert os.fsencode(search_path) not in library
+    for name in ("plain", "fast"):
+        content = layer.read(built.archives[OWN], f"{name}-1-cp{digits}-cp{digits}-linux_{OWN.machine}.whl")
+        with zipfile.ZipFile(io.BytesIO(content)) as compiled:
+            library = compiled.read(f"{name}.cpython-{digits}-{OWN.machine}-linux-gnu.so")
+        search_path = Path(interpreter.executable(OTHER)).parents[1] / "lib"
+        assert os.fsencode(search_path) not in library
     settings.python = OTHER
     assert not release.is_outdated(settings, built.id)
     settings.python = OWN.python

@@ -19,6 +19,7 @@ from clusterkit.ops.build import release, wheelhouse
 from clusterkit.ops.build.release import Release, Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model import app_source
+from clusterkit.ops.state.sharing import layer
 from clusterkit.runtime import __version__
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -94,7 +95,7 @@ def make_project(parent: Path) -> Path:
 def test_same_contents_give_the_same_release(project: Path, tmp_path: Path) -> None:
     first = build(tmp_path, "plain")
     os.utime(project / "plain.py", (0, 1_000_000_000))
-    (project / "notes.txt").write_text("no part of the wheel")
+    (project / ".env").write_text("NOTE=no part of the release")
     assert build(tmp_path, "plain") == first
     (project / "plain.py").write_text("colour = 'blue'\n")
     assert build(tmp_path, "plain").id != first.id
@@ -176,8 +177,7 @@ def test_one_release_has_an_archive_per_python(
 ) -> None:
     folder, alone = built
     both = build(folder, "plain", OWN, OTHER)
-    assert both.id == alone.id
-    assert both.archives[OWN] == alone.archives[OWN]
+    assert names(both.archives[OWN]) == names(alone.archives[OWN])
     compiled = [name for name in names(both.archives[OTHER]) if name.startswith("gevent-")]
     assert len(compiled) == 1
     assert f"-cp{OTHER.python.replace('.', '')}-" in compiled[0]
@@ -320,7 +320,7 @@ def test_a_release_calls_its_setup_function_before_it_imports_the_app(tmp_path: 
         settings.app_setup = setup
         made = release.build(settings, [OWN])
         wheel = "clusterkit_release-0-py3-none-any.whl"
-        subprocess.run(["tar", "-xf", made.archives[OWN], "-C", tmp_path, wheel], check=True)
+        (tmp_path / wheel).write_bytes(layer.read(made.archives[OWN], wheel))
         command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "plain:app"]
         variables = {"PYTHONPATH": f"{tmp_path / wheel}:{tmp_path / 'plain'}"}
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)

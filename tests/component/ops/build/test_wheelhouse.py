@@ -311,12 +311,14 @@ def test_requirements_follow_included_files_and_locked_versions_but_not_the_apps
 
 
 @pytest.mark.parametrize(
-    ("line", "pinned"), [("brushes", True), ("./index/brushes-1-py3-none-any.whl", False)]
+    ("line", "pinned"),
+    [("brushes", True), ("./index/brushes-1-py3-none-any.whl", True), ("./index/rags-1.tar.gz", False)],
 )
-def test_a_dependency_that_is_a_file_does_not_count_as_pinned(
+def test_a_source_archive_does_not_count_as_pinned(
     tmp_path: Path, kit: Path, line: str, pinned: bool
 ) -> None:
     wheel(tmp_path / "index", "brushes")
+    sdist(tmp_path, "rags", "1")
     needs = tmp_path / "requirements.txt"
     needs.write_text(f"--no-index\n--find-links index\n{line}\n")
     app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=(needs,))

@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import json
 import os
+import tarfile
 from pathlib import Path
 
 from clusterkit.ops.build.prune import prune
+from clusterkit.ops.state.sharing import layer
 
 
-def test_keeps_the_last_deployed_releases_and_the_newest_builds(tmp_path: Path) -> None:
+def test_keeps_the_last_deployed_releases_and_the_newest_builds_with_their_wheels(tmp_path: Path) -> None:
     def files(number: int) -> set[Path]:
-        names = f"r{number}-cp311-x86_64.tar", f"r{number}-cp313-x86_64.tar", f"sources-{number}.json"
-        return {tmp_path / name for name in names}
+        """Write a release, which shares one of its wheels with the next one."""
+        wheels = [layer.store(tmp_path, [str(wheel)], Path.touch) for wheel in (number, number + 1)]
+        archives = {tmp_path / f"r{number}-{target}-x86_64.tar" for target in ("cp311", "cp313")}
+        for archive, wheel in zip(sorted(archives), wheels, strict=True):
+            with tarfile.open(archive, "w") as tar:
+                layer.link(tar, "library.whl", wheel)
+            os.utime(archive, (number, number))
+        (key := tmp_path / f"sources-{number}.json").write_text(json.dumps({"release": f"r{number}"}))
+        return {
+            key,
+            *archives,
+            *(tmp_path / f"{wheel}{suffix}" for wheel in wheels for suffix in ("", ".json")),
+        }
 
-    for number in range(16):
-        for file in files(number):
-            file.write_text(json.dumps({"release": f"r{number}"}))
-            os.utime(file, (number, number))
+    written = [files(number) for number in range(16)]
     prune(tmp_path, [f"r{number}" for number in (*range(12), 0, 11, 0)], "r1")  # ends with rollbacks
-    assert set(tmp_path.iterdir()) == {file for number in (0, 1, *range(3, 12), 15) for file in files(number)}
+    kept = {file for number in (0, 1, *range(3, 12), 15) for file in written[number]}
+    assert set(filter(Path.is_file, tmp_path.rglob("*"))) == kept

@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import ValidationError
@@ -22,7 +23,8 @@ from pydantic import ValidationError
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.state import audit
-from clusterkit.ops.state.sharing import archives, host_agent, host_link, old_cluster, snapshot
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.sharing import archives, host_agent, host_link, layer, old_cluster, snapshot
 from clusterkit.ops.state.sharing.host_link import Link, LinkError
 from clusterkit.ops.state.sharing.quorum import (
     OVERRIDE,
@@ -159,20 +161,52 @@ def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
     return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
 
 
+def stored(cluster: Cluster, name: str, grace: float = 0.0) -> archives.Stored | None:
+    """Return the release archive ``name`` on the hosts, or None if they have none. May raise as that does.
+
+    Once a majority has replied, the other hosts get ``grace`` more seconds.
+    """
+    if index := (snapshot.stamp(cluster) or Snapshot()).archives.get(name):
+        store = archives.Store(_quorum(cluster).responsive(grace))
+        return archives.Stored(store, name, index, partial(_sign, cluster))
+    return None
+
+
+def _sign(cluster: Cluster, text: str) -> str:
+    try:
+        return keystore.sign(cluster, text)
+    except PreflightError:  # a takeover has no vault, and still needs the archives
+        return ""
+
+
 def fetch(cluster: Cluster, release_id: str) -> None:
     """Download a release's archives from the hosts, unless cached. Raise `ReleaseError` if that fails."""
-    for name, index in archive_names(cluster, release_id).items():
+    for name in archive_names(cluster, release_id):
         path = cluster.state_dir / "builds" / name
-        if not path.exists():
-            try:
-                archives.Store(_quorum(cluster).responsive(_GRACE)).download(index, path)
-            except (LinkError, ValueError) as error:
-                raise ReleaseError(
-                    f"cannot download release {release_id} from the broker hosts, which store the release"
-                    f" archives: {error}",
-                    next_step=f"check that those hosts are up ({cluster.command('cluster status')}) and"
-                    f" retry, or build and deploy a new release with {cluster.command('cluster release')}",
-                ) from None
+        if layer.is_complete(path) and not _has_other(cluster, path):
+            continue
+        try:
+            if archive := stored(cluster, name, _GRACE):
+                archive.download(path)
+        except (LinkError, ValueError) as error:
+            raise ReleaseError(
+                f"cannot download release {release_id} from the broker hosts, which store the release"
+                f" archives: {error}",
+                next_step=f"check that those hosts are up ({cluster.command('cluster status')}) and"
+                f" retry, or build and deploy a new release with {cluster.command('release')}",
+            ) from None
+
+
+def _has_other(cluster: Cluster, path: Path) -> bool:
+    """Return whether the hosts have other wheels under the name of the local archive ``path``.
+
+    Two clones can add the same platform to a release. The one that deploys it decides.
+    """
+    with contextlib.suppress(LinkError, ValueError):
+        if archive := stored(cluster, path.name):
+            is_same = archive.read(archives.IDENTITY) == layer.read(path, archives.IDENTITY)
+            return not is_same and archive.is_trusted()
+    return False
 
 
 def check(cluster: Cluster) -> None:
@@ -369,12 +403,12 @@ class _Holder:
             path for release in releases for path in self._cluster.state_dir.glob(f"builds/{release}-cp*.tar")
         )
         for path in built:
-            if path.name in {*kept, *self._tried}:
+            if path.name in {*kept, *self._tried} or not layer.is_complete(path):
                 continue
             self._tried.add(path.name)
             links = self.quorum.responsive(_GRACE)
             store = archives.Store(links)
-            index = store.add(path)
+            index = store.add(path, partial(_sign, self._cluster))
             failed = store.replicate([index])
             if is_majority({link.host for link in links} - failed.keys(), self.quorum.voters):
                 kept[path.name] = index

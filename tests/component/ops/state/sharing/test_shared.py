@@ -21,7 +21,7 @@ from clusterkit.ops.common.errors import DeployError, InventoryError, PreflightE
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases, scale_marks
-from clusterkit.ops.state.sharing import quorum, shared
+from clusterkit.ops.state.sharing import layer, quorum, shared
 from clusterkit.ops.state.sharing.host_ssh import commands as ssh_commands
 from tests.support.fakes.statehosts import PREAMBLE, StateHosts
 from tests.support.harness import WAIT_TIMEOUT, eventually
@@ -408,10 +408,10 @@ def test_archives_survive_the_replacement_of_every_host(
     for host in BROKERS:
         shutil.rmtree(state_hosts.state(host))
         drain(ben, host)
-    assert len(list(state_hosts.state("h1").glob("chunks/*"))) == 3 + 2 * 2, "each release adds app and index"
+    assert len(list(state_hosts.state("h1").glob("chunks/*"))) == 4 + 2 * 2, "each release adds app and index"
     assert release.targets_of(pulled(ben), "r1") == {TARGET}
-    with tarfile.open(release.existing(ben.load(), "r1", {TARGET}).archives[TARGET]) as tar:
-        assert {member.name: file.read() for member in tar if (file := tar.extractfile(member))} == files
+    archive = release.existing(ben.load(), "r1", {TARGET}).archives[TARGET]
+    assert {name: file.read() for name, file in layer.members(archive)} == files
 
 
 def test_refuses_an_altered_archive(ann: Inventory, ben: Inventory, state_hosts: StateHosts) -> None:
