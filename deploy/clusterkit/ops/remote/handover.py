@@ -9,12 +9,14 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, cast
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
+from clusterkit.ops.remote import direct
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.monitor.queues.pausing import UNSUPPORTED
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 _REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
 _POLL_INTERVAL: Final = 0.25
+#: Seconds that a listening node gets for its first report. Without a report, a check is a broadcast.
+_REPORT_TIMEOUT: Final = 10.0
 #: Probe tasks per idle node and check; the broker spreads them round-robin over a queue's consumers.
 _PROBES: Final = 4
 _IDLE: Final = "consumes its queues, but has not started a task"
@@ -84,12 +88,22 @@ def wait(
     with app.connection_for_write() as connection:
         transient: tuple[type[BaseException], ...]
         transient = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
-        start = time.monotonic()
+        start, listening = time.monotonic(), dict[str, float]()
         while pending and not canceled() and (waited := time.monotonic() - start) < deadline:
             before = dict(reasons)
             try:
-                if started := [name for name in pending if _is_listening(app, connection, name)]:
-                    _check_nodes(app, connection, started, pending, reasons)
+                for name in pending.keys() - listening.keys():
+                    if _is_listening(app, connection, name):
+                        listening[name] = waited
+                if started := [name for name in pending if name in listening]:
+                    known = direct.accepting(app, started)
+                    late = waited - min(_REPORT_TIMEOUT, deadline / 4)
+                    if asked := {
+                        name: known.get(name, False)
+                        for name in started
+                        if name in known or listening[name] < late
+                    }:
+                        _check_nodes(app, connection, asked, pending, reasons)
             except transient as error:
                 connection.collect()
                 reasons.update(dict.fromkeys(pending, f"cannot be queried: {error}"))
@@ -119,11 +133,16 @@ def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
 
 
 def _check_nodes(
-    app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], reasons: dict[str, str]
+    app: Celery,
+    connection: Connection,
+    nodes: dict[str, bool],
+    pending: dict[str, Pair],
+    reasons: dict[str, str],
 ) -> None:
-    nodes = app.control.inspect(names, timeout=_REPLY_TIMEOUT, limit=len(names), connection=connection)
-    stats = cast("dict[str, Stats]", nodes.stats() or {})
-    queues = (nodes.active_queues() or {}) if stats else {}
+    """Update ``pending`` and ``reasons``. ``nodes`` says for each whether it accepts direct commands."""
+    ask = partial(direct.ask, app, connection, timeout=_REPLY_TIMEOUT, is_direct=all(nodes.values()))
+    stats: dict[str, Stats] = ask("stats", nodes)
+    queues = ask("active_queues", stats) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}

@@ -417,6 +417,8 @@ class Report:
     """The Unix time at which the node's process started. Earlier attempts on this node are over."""
     occupants: dict[str, dict[str, int]] = field(default_factory=dict)
     """Queue -> task name -> the slots that it occupies now."""
+    direct: bool = False
+    """Whether the node accepts a control command that is published to its own queue."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -58,12 +58,18 @@ class Node(kombu.pidbox.Node):
     def handle_message(self, body: dict[str, Any], message: Any = None) -> Any:
         """Execute a control command, if its sender may send it.
 
-        Only the operator and Flower can publish to the control exchange. For any other message, the routing
-        key, which RabbitMQ has checked against the sender's permissions, decides. That a message reached this
-        queue proves nothing, because the headers ``CC`` and ``BCC`` add more routing keys.
+        Only the operator and Flower can publish to the control exchange, and only the operator to a queue by
+        its name. For any other message, the routing key, which RabbitMQ has checked against the sender's
+        permissions, decides. That a message reached this queue proves nothing, because the headers ``CC`` and
+        ``BCC`` add more routing keys.
         """
         route = message.delivery_info if message else None
         if route is None or route.get("exchange") == self.mailbox.exchange.name:
+            return self._execute(body, message)
+        if (route.get("exchange"), route.get("routing_key")) == (
+            "",
+            self.mailbox.get_queue(self.hostname).name,
+        ):
             return self._execute(body, message)
         key = route.get("routing_key") if route.get("exchange") == EXCHANGE else None
         try:

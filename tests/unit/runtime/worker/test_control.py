@@ -47,7 +47,9 @@ def test_the_task_exchange_accepts_only_revokes_and_sends_no_reply() -> None:
     assert arrives("celery", "revoke", "cpu") == arrives("celery_delayed_27", "revoke") == []
     # A reply would fail, because this node has no connection.
     assert arrives("celery", "revoke", reply_to={"exchange": "", "routing_key": "cpu"}) == ["revoke"]
+    assert arrives("", "cancel_consumer", "cpu") == ["revoke"], "its header CC has named the control queue"
     assert arrives("celery.pidbox", "cancel_consumer") == ["revoke", "cancel_consumer"]
+    assert arrives("", "revoke", "cpu@h1.celery.pidbox") == ["revoke", "cancel_consumer", "revoke"]
 
 
 @pytest.mark.parametrize("command", sorted(COMMANDS.keys() - {"stats"}))  # `stats` needs a started worker

@@ -401,8 +401,13 @@ class Publisher:
 
         Raises:
             PublishTimeoutError: the queue is full, or no confirm arrived (the message may be queued anyway).
-            BadInputError: the queue does not exist.
+            BadInputError: the queue does not exist, or is a control queue.
         """
+        if queue.endswith(".pidbox"):  # a producer can name any queue in a dead letter's headers
+            raise BadInputError(
+                f"{queue} is the control queue of a worker node, which would run the message as a command",
+                next_step="drop the message, or send it to a queue of the inventory",
+            )
         # Route like a producer. Queues outside the inventory have no binding to the task exchange.
         exchange, key = EXCHANGE if queue in self._queues else "", queue
         content = message.to_publish()

@@ -129,6 +129,7 @@ class Reporter:
             host=host_capacity.measure(),
             clock_ahead=self._check_clock(),
             started=_STARTED,
+            direct=True,
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         occupants = self._occupancy.measure(of_all_names)
