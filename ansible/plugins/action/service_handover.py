@@ -9,14 +9,17 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import time
 from typing import Any
 
 from ansible.errors import AnsibleConnectionFailure
 
 from ansible.plugins.action import ActionBase
 
-# Seconds between checks that the services are still running.
-_CHECK_INTERVAL = 4.0
+# Seconds between checks that the playbook is still running.
+_INTERVAL = 4.0
+# The same for the services, at most. Each check is an SSH command, so the interval doubles up to this.
+_MAX_INTERVAL = 16.0
 
 
 class ActionModule(ActionBase):
@@ -41,6 +44,7 @@ class ActionModule(ActionBase):
         # A node that was down may also take over a queue.
         started = [{"name": name, "replaces": ""} for name in options["services"]["started"]]
         unverified = [*options["services"]["joining"], *started]
+        interval, checked = _INTERVAL, time.monotonic()
         with subprocess.Popen(
             [*options["command"], host, json.dumps(unverified), json.dumps(options["queues"])],
             stdin=subprocess.DEVNULL,
@@ -50,20 +54,23 @@ class ActionModule(ActionBase):
         ) as command:
             while True:
                 try:
-                    output, errors = command.communicate(timeout=_CHECK_INTERVAL)
+                    output, errors = command.communicate(timeout=_INTERVAL)
                 except subprocess.TimeoutExpired:
                     if os.getppid() != playbook:  # Ctrl-C kills the playbook, but not this fork
                         command.kill()
                         return "the playbook was stopped", [], []
+                    if time.monotonic() - checked < interval:
+                        continue
+                    interval, checked = min(2 * interval, _MAX_INTERVAL), time.monotonic()
                     if not (exited := self._exited()):
                         continue
                     command.kill()
                 else:
-                    if not command.returncode:
-                        return "", [], []
-                    # A service that has exited since the last check must not be reported as slow.
-                    if not (exited := self._exited()):
-                        return errors.strip() or f"exit status {command.returncode}", output.split(), []
+                    # A service that has exited since the last check must neither pass nor count as slow.
+                    is_fresh = not command.returncode and time.monotonic() - checked < _INTERVAL
+                    if is_fresh or not (exited := self._exited()):
+                        failure = errors.strip() or f"exit status {command.returncode}"
+                        return (failure, output.split(), []) if command.returncode else ("", [], [])
                 return f"{', '.join(exited)} exited during start-up", exited, exited
 
     def _exited(self) -> list[str]:
