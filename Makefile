@@ -12,7 +12,7 @@ unexport $(typed)
 unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := cluster-up submit flower compare cluster-destroy
-.PHONY: help $(COMMANDS) test test-component test-integration test-hosts test-release test-long upstream mutants newest bench bench-deploy lint format docs reference requirements dist
+.PHONY: help $(COMMANDS) test test-component test-integration test-hosts test-release test-long upstream mutants newest bench bench-deploy bench-release lint format docs reference requirements dist
 
 help: ## List the targets. `./clusterkit --help` lists all commands.
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
@@ -72,6 +72,10 @@ bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired
 bench-deploy: .venv/.ready-dev ## Measure deployments on labs of 4 and 16 hosts [HOSTS= WRITE=no JSON=no].
 	$(call only,HOSTS WRITE JSON)@.venv/bin/python -m tests.benchmarks.deploy $(call quoted,HOSTS) \
 	  $(call yes,JSON,--json) $(call yes,WRITE,--write)
+
+bench-release: .venv/.ready-dev ## Measure a release beside a large wheel, or on many hosts against another checkout [AGAINST= HOSTS=30 REPEATS=4].
+	$(call only,AGAINST HOSTS REPEATS)@.venv/bin/python -m tests.benchmarks.releases $(addprefix --against ,$(call quoted,AGAINST)) \
+	  $(addprefix --hosts ,$(call quoted,HOSTS)) $(addprefix --repeats ,$(call quoted,REPEATS))
 
 lint: .venv/.ready-dev ## Run ruff on everything, mypy --strict on the source, import-linter and ansible-lint.
 	$(call only)@.venv/bin/ruff format --check .
