@@ -298,7 +298,7 @@ def test_a_release_skips_a_dead_host_which_consumes_nothing_until_it_has_caught_
 ) -> None:
     with cluster.stopped("h4"):
         refused = cluster.make("cluster-release", code=4).stderr
-        assert "without h4: clusterkit cluster release --skip-unreachable" in refused
+        assert "without h4: clusterkit release --skip-unreachable" in refused
         released = json.loads(cluster.make("cluster-release", "SKIP_UNREACHABLE=yes", "JSON=1").stdout)
     assert sorted(host for batch in released["batches"] for host in batch) == list(WORKERS)
     _check_h4_is_paused(cluster, app)

@@ -30,7 +30,7 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state import identity
-from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.records import configurations, drain_marks
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
@@ -198,7 +198,7 @@ class LocalCluster:
     def status(self) -> dict[str, Any]:
         """Return the output of `clusterkit cluster status --json`, in-process: a tenth of the CPU time."""
         try:
-            found = checks.status_of(drain_marks.without(self.model)).to_json()
+            found = checks.status_of(configurations.as_deployed(drain_marks.without(self.model))).to_json()
         except ClusterkitError as error:  # for example, the cluster was never deployed
             found = {"healthy": False, "problems": [str(error)], "nodes": [], "services": []}
         result: dict[str, Any] = json.loads(json.dumps(found))

@@ -23,9 +23,11 @@ import pytest
 from clusterkit.ops.remote.session import administrator
 from clusterkit.runtime.contract.failure_record import FAILED
 from tests.support.clusters.load import (
+    SHOW_PROCESS,
     SOURCE,
     Load,
     bad_version,
+    follow,
     has_started,
     interrupt_release,
     new_version,
@@ -186,18 +188,6 @@ def test_broken_release_is_refused_and_the_old_one_keeps_running(
     assert "succeeded in" not in refused.stderr, "that is the old node's"
     wait_for_processes(cluster, before)
     assert current(cluster)["entry"]["id"] == deployed
-
-
-def test_refuses_a_release_that_needs_an_undeclared_queue(cluster: LocalCluster, source: Path) -> None:
-    before = cluster.running()
-    settings = {**APP, "app_source": str(source)}
-    nodes = [{**APP["worker_nodes"][0], "queues": ["default", "later"]}]
-    cluster.settings(**{**settings, "queues": {"default": {}, "later": {}}, "worker_nodes": nodes})
-    try:
-        assert "later" in cluster.make("cluster-release", code=8).stderr
-        wait_for_processes(cluster, before)
-    finally:
-        cluster.settings(**settings)
 
 
 @pytest.mark.gate
@@ -559,6 +549,71 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
     assert json.loads(again.stdout)["changes"] == 0, again.stderr
     assert json.loads(cluster.make("cluster-up", "JSON=1", "UNPIN=1").stdout)["release"] == rolled["release"]
     assert "the release stays" not in cluster.make("cluster-up").stderr, "although the code is the same"
+
+
+def consumer_timeout(cluster: LocalCluster) -> int:
+    broker = administrator(cluster.model)
+    return int(broker.get(f"{broker.scoped('policies')}/default")["definition"]["consumer-timeout"])
+
+
+@pytest.mark.gate
+def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configuration(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    version, node, broken = running_version(cluster), APP["worker_nodes"][0], tmp_path / "broken"
+    broker, rabbitmq = administrator(cluster.model), cluster.running()["rabbitmq"]
+    probe = (*SHOW_PROCESS, f"if 'worker' in sys.argv and os.path.exists({str(broken)!r}): os._exit(42)")
+
+    def edit(name: str, **changes: Any) -> None:
+        new_version(source, name, *probe)
+        variables = {"environment": {"MODE": name}, "secrets": {"TOKEN": {"command": f"echo of-{name}"}}}
+        cluster.settings(**settings | variables | {"canary": {"compare": False}} | changes)
+
+    def process(queue: str) -> Any:
+        wait_for_old_node(cluster)
+        return cluster.producer().send_task("process", queue=queue).get(timeout=WAIT_TIMEOUT)
+
+    # An earlier version of clusterkit has left a shorter timeout.
+    needed, path = consumer_timeout(cluster), f"{broker.scoped('policies')}/default"
+    policy = broker.get(path)
+    broker.request(
+        "PUT", path, policy | {"definition": policy["definition"] | {"consumer-timeout": 3_900_000}}
+    )
+    try:
+        edit("good")
+        good = release(cluster)["release"]
+        assert consumer_timeout(cluster) == needed
+
+        threads = node | {"pool": "threads", "concurrency": 40, "queues": ["default", "later"]}
+        edit("bad", queues={"default": {}, "later": {}}, worker_nodes=[threads])
+        release(cluster)
+        assert process("later") == ["bad", "bad", "of-bad", "threads"]
+        assert cluster.running()["rabbitmq"] == rabbitmq
+        assert "later" in (cluster.model.home / "rabbitmq/users.json").read_text(), "or a restart denies it"
+
+        broken.touch()
+        failed = cluster.make("cluster-rollback", code=8).stderr
+        broken.unlink()
+        (restores,), (leaves,) = (
+            re.findall(f"the rollback {verb} (.*)", failed) for verb in ("restores", "leaves")
+        )
+        assert {"environment.MODE", "worker_nodes.work.pool"} < set(restores.split("; "))
+        assert {"secrets.TOKEN", "queues.later"} < set(leaves.split("; "))
+        assert f"released  {good} " in follow(failed, "to finish the rollback, run")
+        assert process("later") == ["good", "good", "of-bad", "prefork"]
+        cluster.healthy()
+        status = json.loads(cluster.make("cluster-status", "JSON=1").stdout)
+        assert [(node["pool"], node["concurrency"]) for node in status["nodes"]] == [("prefork", 4)]
+
+        before = cluster.pids()
+        assert "wait for the next release: environment.MODE" in cluster.make("cluster-up").stderr
+        assert cluster.pids() == before
+    finally:
+        new_version(source, version)
+        cluster.settings(**settings)
+        cluster.make("cluster-up", "UNPIN=1", "ALLOW_MISSING=1")
+        wait_for_old_node(cluster)
+    cluster.make("queue-remove", "QUEUE=later", "TO=default")
 
 
 @pytest.mark.long

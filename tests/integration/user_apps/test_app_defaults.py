@@ -83,15 +83,17 @@ def test_every_task_gets_a_new_process(cluster: LocalCluster) -> None:
         assert len({result.get(WAIT_TIMEOUT) for result in sent}) == len(sent)
 
 
-def test_a_release_may_lower_the_time_limit_but_only_up_raises_it(
+def test_a_release_may_lower_the_time_limit_and_raises_the_consumer_timeout(
     cluster: LocalCluster, folder: Path
 ) -> None:
     timeout = next(cluster.home.rglob("consumer_timeout.conf"))
     assert timeout.read_text() == f"consumer_timeout = {(20 * 43_200 + 300) * 1_000}\n"
 
     write_app(folder, 86_400)
-    refused = cluster.make("cluster-release", code=8)
-    assert "consumer timeout of 1728300 s" in " ".join((refused.stdout + refused.stderr).split())
+    cluster.make("cluster-release")
+    policies = session.administrator(cluster.model).declared()["policies"]
+    (policy,) = (policy["definition"] for policy in policies if policy["name"] == "prefork")
+    assert policy["consumer-timeout"] == (20 * 86_400 + 300) * 1_000
 
     write_app(folder, 600)
     cluster.make("cluster-release")
@@ -100,17 +102,3 @@ def test_a_release_may_lower_the_time_limit_but_only_up_raises_it(
     node = cluster.running_slot("worker-prefork").removeprefix("worker-") + "@localhost"
     stats = session.operator_app(cluster.model).control.inspect([node], WAIT_TIMEOUT).stats()
     assert stats[node]["pool"]["timeouts"][1] == 600
-
-
-def test_the_advice_to_run_up_works_after_a_rollback(cluster: LocalCluster, folder: Path) -> None:
-    write_app(folder, 700)
-    cluster.make("cluster-release")
-    cluster.make("cluster-rollback")
-    write_app(folder, 86_400)
-    assert "cluster up --unpin" in " ".join(cluster.make("cluster-release", code=8).stderr.split())
-    assert "add --unpin" in cluster.make("cluster-up").stderr
-
-    cluster.make("cluster-up", "UNPIN=yes")
-    timeout = next(cluster.home.rglob("consumer_timeout.conf"))
-    assert timeout.read_text() == f"consumer_timeout = {(20 * 86_400 + 300) * 1_000}\n"
-    assert "the release stays" not in cluster.make("cluster-up").stderr

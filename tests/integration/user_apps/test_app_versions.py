@@ -68,7 +68,7 @@ def test_releases_a_requirement_and_rolls_it_back(cluster: LocalCluster, project
     cluster.make("cluster-release", f"APP_SOURCE={source}")
     assert installed(cluster)["iniconfig"] == "2.0.0"
     assert json.loads(cluster.make("cluster-releases", "JSON=1").stdout)[0]["entry"]["source"] == source
-    cluster.make("cluster-rollback")
+    cluster.make("cluster-rollback", "CODE_ONLY=1")
     assert "iniconfig" not in installed(cluster)
 
     before = cluster.pids()

@@ -31,6 +31,13 @@ from tests.support.commands import forkserver
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
 SOURCE = ROOT / "tests" / "apps" / "ledger"
+#: Lines for `new_version`: the task `process` returns the version, two variables and the pool that runs it.
+SHOW_PROCESS = (
+    "import os, sys",
+    "@app.task(name='process')",
+    "def process():",
+    "    return [VERSION, os.environ['MODE'], os.environ['TOKEN'], sys.argv[sys.argv.index('--pool') + 1]]",
+)
 
 
 @contextlib.contextmanager
@@ -73,10 +80,19 @@ def bad_version(*body: str) -> tuple[str, ...]:
 
 def repair(cluster: LocalCluster, error: str) -> str:
     """Run the command that the ``error`` of a stopped release names, and return its output."""
-    (command,) = re.findall(
-        r"^next:  run (clusterkit failed retry .*?) to run the tasks", error, re.MULTILINE
-    )
-    _, *arguments = shlex.split(command)
+    assert re.search(r"^next:  run clusterkit failed retry .* to run the tasks", error, re.MULTILINE), error
+    return follow(error, "next:  run")
+
+
+def advised(error: str, lead: str) -> list[str]:
+    """Return the arguments of the `clusterkit` command that follows the words ``lead`` in ``error``."""
+    (command,) = re.findall(rf"{lead} `?clusterkit (.*?--cluster [^\s;,`]+)", error)
+    return shlex.split(command)
+
+
+def follow(error: str, lead: str) -> str:
+    """Run the `advised` command, and return its output."""
+    arguments = advised(error, lead)
     done = subprocess.run(
         [BIN / "clusterkit", *arguments],
         cwd=ROOT,

@@ -16,7 +16,7 @@ from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.health import facts
 from clusterkit.ops.operations.broker import brokers
 from clusterkit.ops.operations.deploy import restart
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import commands
 from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
@@ -159,7 +159,7 @@ def rolling_release(context: FaultContext) -> Iterator[None]:
 
 def _roll(context: FaultContext, release_id: str) -> None:
     context.log(f"release {release_id} rolled out")
-    rollout.roll(context.cluster, Console(file=io.StringIO()), release_id)
+    commands.roll(context.cluster, Console(file=io.StringIO()), release_id)
 
 
 @contextlib.contextmanager

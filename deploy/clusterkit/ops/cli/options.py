@@ -189,16 +189,23 @@ def command_group(summary: str, cls: type[TyperGroup] | None = None) -> typer.Ty
 
 
 def load_deployed(
-    name: str, *, containers: bool = False, connects: bool = True, ask_source: bool = False
+    name: str,
+    *,
+    containers: bool = False,
+    connects: bool = True,
+    ask_source: bool = False,
+    pinned: bool = True,
 ) -> Cluster:
     """Load a cluster's inventory. Raise `NoClusterError` if this checkout lacks the cluster's passwords.
 
     ``connects`` means that the caller will connect to the broker or result store. In that case, raise
     `PreflightError` if neither a route nor SSH leads there. ``containers`` allows a Docker Compose cluster.
     ``ask_source`` reads the inventory in `hosts_from`, to warn if it fails or lacks deployed hosts.
+    ``pinned`` gives the nodes the pools and limits that a rollback has restored.
     """
     from clusterkit.ops.remote import reachability
     from clusterkit.ops.state.credentials import keystore
+    from clusterkit.ops.state.records import configurations
 
     cluster = load(name, containers=containers, compare=partial(_warn_of_source, always=ask_source))
     if not keystore.has_secrets(cluster):
@@ -215,4 +222,4 @@ def load_deployed(
         )
     if connects:
         reachability.check(cluster)
-    return cluster
+    return configurations.as_deployed(cluster) if pinned else cluster

@@ -16,6 +16,7 @@ from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.health.preflight.report import Verdict
+from clusterkit.ops.operations.release.order import named
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.monitor.durations import duration
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.deploy.up import Deployed
-    from clusterkit.ops.operations.release.rollout import KnownRelease
+    from clusterkit.ops.operations.release.listing import KnownRelease
     from clusterkit.ops.state.credentials.variable_changes import Secret
     from clusterkit.ops.state.records.drain_marks import DrainMark
     from clusterkit.runtime.monitor.catalogue import Finding
@@ -301,12 +302,12 @@ def show_releases(cluster: Cluster, releases: Iterable[KnownRelease], console: C
         entry = known.entry
         mark = f" ({entry.outcome})" if entry.outcome else ""
         table.add_row(
-            f"{entry.id}{' *' if known.current else ''}",
+            f"{known.name}{' *' if known.current else ''}",
             entry.when[:16].replace("T", " "),
             f"{entry.how}{mark}",
             entry.who,
             str(len(entry.tasks)),
-            ", ".join(known.hosts) or ("installed" if known.installed else "not installed"),
+            named(known.hosts) or ("installed" if known.installed else "not installed"),
             escape(entry.source),
         )
     console.print(table)

@@ -22,7 +22,7 @@ from clusterkit.ops.dev.source import Source
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.operations.deploy.credentials import Credentials
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import commands
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session
@@ -71,14 +71,14 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
             f" service_backend: {cluster.service_backend}",
             next_step="clusterkit dev --cluster local",
         )
-    rollout.require_app(cluster)
+    commands.require_app(cluster)
     source = Source.of(cluster, folder)
     with cluster_lock(cluster):
         if allow_missing or needs_release(cluster, source):
             up.up(cluster, progress, up.Options(allow_missing=allow_missing))
             (cluster.state_dir / _BUILT).touch()
         else:
-            up.redeploy(cluster, progress)
+            up.redeploy(cluster, progress, code_only=True)
         cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
         _Session(addresses.resolved(cluster), source, console).run()
 

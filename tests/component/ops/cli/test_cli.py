@@ -84,9 +84,8 @@ def test_keeps_working_when_stderr_is_closed() -> None:
 
 
 def test_a_release_starts_without_importing_celery_or_redis() -> None:
-    code = (
-        "import sys, clusterkit.ops.operations.release.rollout; print({'celery', 'redis'} & set(sys.modules))"
-    )
+    module = "clusterkit.ops.operations.release.commands"
+    code = f"import sys, {module}; print({{'celery', 'redis'}} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
     assert done.stdout == "set()\n"
 

@@ -22,7 +22,7 @@ from clusterkit.ops.dev.producer import run
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.recovery import backup as backups
-from clusterkit.ops.operations.release.rollout import RolloutResult
+from clusterkit.ops.operations.release.summary import RolloutResult
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.state import lock

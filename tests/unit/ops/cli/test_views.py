@@ -17,7 +17,7 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.health.status import Status
-from clusterkit.ops.operations.release.rollout import KnownRelease
+from clusterkit.ops.operations.release.listing import KnownRelease
 from clusterkit.ops.state.credentials.secrets import generate
 from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.ops.state.sharing import host_ssh
@@ -82,7 +82,9 @@ def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
     assert "most recently shop.ping[ab12]" in output.getvalue()
     assert "problem   the disk [data] is full" in output.getvalue()
     entry = releases.new_entry("two", "release", "dist/shop-1.0.whl[redis]", {})
-    views.show_releases(cluster, [KnownRelease(entry, (), (), current=True)], Console(file=output, width=200))
+    views.show_releases(
+        cluster, [KnownRelease(entry, (), (), current=True, name=entry.id)], Console(file=output, width=200)
+    )
     assert "dist/shop-1.0.whl[redis]" in output.getvalue()
 
 

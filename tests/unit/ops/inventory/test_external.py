@@ -17,7 +17,7 @@ from clusterkit.ops.health import status
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.operations.access import external
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import commands
 from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state.credentials import secrets
@@ -93,7 +93,7 @@ def test_servers_alone_need_no_app_and_have_no_releases(inventory: Inventory) ->
     inventory.write(ALONE + QUEUES)
     cluster = inventory.load()
     assert (cluster.servers_only, cluster.app.location, cluster.exported) == (True, "", ["web", "scheduler"])
-    for command in (rollout.release, rollout.rollback):
+    for command in (commands.release, commands.rollback):
         with pytest.raises(BadInputError, match="all of its nodes are external"):
             command(cluster, Console(file=io.StringIO()))
 

@@ -122,7 +122,7 @@ def restore(
       clusterkit cluster restore monday.backup --cluster lab --keep   # new hosts
     """
     from clusterkit.ops.operations.recovery import backup as backups
-    from clusterkit.ops.operations.release.rollout import source_option
+    from clusterkit.ops.operations.release.commands import source_option
 
     options = backups.Options(force, app_source and source_option(app_source), other_release)
     content = backups.read(file, _vault(password_file, new=False))

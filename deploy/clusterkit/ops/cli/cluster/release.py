@@ -1,4 +1,4 @@
-"""The commands that deploy, roll back and list releases of the app: ``clusterkit cluster release`` etc."""
+"""The commands that deploy, roll back and list releases of the app: ``clusterkit release`` etc."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
-    from clusterkit.ops.operations.release.rollout import RolloutResult
+    from clusterkit.ops.operations.release.summary import RolloutResult
 
 Source = Annotated[
     str,
@@ -58,23 +58,30 @@ def release(
     all hosts return to the old release, and the exit code is 8. Ctrl-C also withdraws the new release,
     unless it is not compared with the old one (as with `stop_first`): then run the command again to finish.
 
-    Worker nodes, schedulers and Flower also get any edits to the inventory. The servers need `cluster up`.
+    Worker nodes, schedulers and Flower also get any edits to the inventory, and new queues are added. Other
+    changes to the servers need `clusterkit up`.
 
     \b
     Examples:
-      clusterkit cluster release --cluster lab
-      clusterkit cluster release --cluster lab --canary h5 --serial 2
-      clusterkit cluster release --cluster lab --source git+https://example.org/app@v2
-      clusterkit cluster release --cluster lab --app-source "apache-superset==6.1.0 + ../settings"
+      clusterkit release --cluster lab
+      clusterkit release --cluster lab --canary h5 --serial 2
+      clusterkit release --cluster lab --source git+https://example.org/app@v2
+      clusterkit release --cluster lab --app-source "apache-superset==6.1.0 + ../settings"
     """
-    from clusterkit.ops.operations.release import rollout
+    from clusterkit.ops.operations.deploy.options import Options
+    from clusterkit.ops.operations.release import commands
 
-    loaded = load_deployed(cluster)
-    options = rollout.RolloutOptions(
-        canary, serial, allow_missing, force, skip_unreachable, allow_stopped, verbose
+    options = Options(
+        source=source,
+        canary=canary,
+        serial=serial,
+        allow_missing=allow_missing,
+        force=force,
+        skip_unreachable=skip_unreachable,
+        allow_stopped=allow_stopped,
+        verbose=verbose,
     )
-    rolled = rollout.release(loaded, stderr, source=source, options=options)
-    _show(rolled, as_json=as_json)
+    _show(commands.release(load_deployed(cluster, pinned=False), stderr, options), as_json=as_json)
 
 
 @locking
@@ -83,6 +90,9 @@ def rollback(
         str, typer.Argument(metavar="RELEASE", help="Release ID. Default: the previous one.")
     ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
+    code_only: Annotated[
+        bool, typer.Option("--code-only", help="Keep the inventory's variables, pools and limits.")
+    ] = False,
     canary: Canary = "",
     serial: Serial = 0,
     allow_missing: AllowMissing = False,
@@ -93,20 +103,29 @@ def rollback(
 ) -> None:
     """Roll back to the previous release, or to a given one.
 
-    Uses the same rollout as `cluster release`, without a build and without comparing the releases. The
-    inventory is not rolled back: worker nodes, schedulers and Flower get it as it is now.
+    Restores the code, the plain variables, and each node's pool and limits. Secrets, concurrency, hosts,
+    queues, servers and logins stay as the inventory has them, and migrations are not undone. Repeating an
+    unfinished rollback finishes it; after a finished one, the next goes further back.
 
     \b
     Examples:
-      clusterkit cluster rollback --cluster lab
-      clusterkit cluster rollback 1f0c2a9b7d3e --cluster lab
+      clusterkit rollback --cluster lab
+      clusterkit rollback 1f0c2a9b7d3e --cluster lab
     """
-    from clusterkit.ops.operations.release import rollout
+    from clusterkit.ops.operations.deploy.options import Options
+    from clusterkit.ops.operations.release import commands
 
-    loaded = load_deployed(cluster)
-    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable, verbose=verbose)
-    rolled = rollout.rollback(loaded, stderr, release_id=release_id, options=options)
-    _show(rolled, as_json=as_json)
+    options = Options(
+        release=release_id,
+        code_only=code_only,
+        canary=canary,
+        serial=serial,
+        allow_missing=allow_missing,
+        force=force,
+        skip_unreachable=skip_unreachable,
+        verbose=verbose,
+    )
+    _show(commands.rollback(load_deployed(cluster, pinned=False), stderr, options), as_json=as_json)
 
 
 def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
@@ -118,10 +137,10 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
       clusterkit cluster releases --json | jq '.[] | select(.current) | .entry.id'
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations.release import rollout
+    from clusterkit.ops.operations.release import listing
 
     loaded = load_deployed(cluster)
-    releases = rollout.known(loaded)
+    releases = listing.known(loaded)
     if as_json:
         print_json(releases)
     else:
@@ -129,9 +148,9 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
 
 
 def _show(rolled: RolloutResult, *, as_json: bool) -> None:
-    from clusterkit.ops.operations.release import rollout
+    from clusterkit.ops.operations.release import summary
 
     if as_json:
         print_json(rolled)
     else:
-        rollout.show(rolled, stdout)
+        summary.show(rolled, stdout)

@@ -69,8 +69,8 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
 
 
 @contextlib.contextmanager
-def offering_to_skip(cluster: Cluster, how: str) -> Iterator[None]:
-    """Say how the command ``how``, such as `release`, can go on if the block finds hosts unreachable."""
+def offering_to_skip(cluster: Cluster, words: str, *arguments: str) -> Iterator[None]:
+    """Say how the command ``words``, such as `release`, can go on if the block finds hosts unreachable."""
     try:
         yield
     except ClusterkitError as error:
@@ -78,14 +78,14 @@ def offering_to_skip(cluster: Cluster, how: str) -> Iterator[None]:
         if not hosts:
             raise
         names = ", ".join(hosts)
-        if how == "up" and _server_hosts(cluster).intersection(hosts):
-            release = cluster.command("cluster release", _OPTION)
+        if words == "cluster up" and _server_hosts(cluster).intersection(hosts):
+            release = cluster.command("release", _OPTION)
             error.next_step += (
                 f". `cluster up` needs every broker and result store host; {release} changes no server,"
                 " and docs/howto/brokers.md says how to replace a lost host"
             )
         else:
-            error.next_step += f", or deploy without {names}: {cluster.command(f'cluster {how}', _OPTION)}"
+            error.next_step += f", or deploy without {names}: {cluster.command(words, *arguments, _OPTION)}"
         raise
 
 

@@ -27,6 +27,7 @@ from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
+from clusterkit.ops.state.records import configurations
 from clusterkit.ops.state.records.releases import Record
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     Raises:
         PreflightError, ReleaseError, DeployError: the deployment would fail too, or a host is unreachable.
     """
-    environment = app_environment.load(cluster)
+    cluster, environment = configurations.with_pinned(cluster, app_environment.load(cluster))
     # Checking `rabbitmq_packages` would upload them to new brokers.
     notes = [_PACKAGES_NOT_CHECKED] if cluster.rabbitmq_packages else []
     cluster = existing_servers.checked(existing_servers.resolved(addresses.resolved(cluster))).model_copy(

@@ -142,7 +142,7 @@ def check_and_build(  # noqa: PLR0913 - options by name
 
     If ``release_id`` is given, use that existing release. Nothing is deployed; only caches are written.
     """
-    current = Record.load(cluster).current
+    current = Record.load(cluster).target
     with early or EarlyBuild(cluster, release_id) as build:
         hosts = {**known, **check_hosts(cluster, progress, only=check)}
         build.show(progress)
@@ -168,7 +168,7 @@ def _expected_targets(cluster: Cluster, current: str) -> set[release.Target]:
 
 
 def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
-    """Return the build of the app release that is currently deployed on all hosts.
+    """Return the build of the cluster's target: the deployed release, or the destination of a rollback.
 
     ``targets`` are the hosts' Python versions and platforms. If there is no build for one of them, the
     release is rebuilt from the app's source.
@@ -176,7 +176,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
     Raises:
         ReleaseError: no release has reached all hosts, the build failed, or the app's source has changed.
     """
-    current = Record.load(cluster).current
+    current = Record.load(cluster).target
     if current is None:
         raise ReleaseError(
             "no release has been deployed to all hosts yet", next_step=cluster.command("cluster up")
@@ -194,7 +194,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
             f"the running release {current.id} must be rebuilt for the hosts' Python {pythons},"
             f" but its source {current.source} has changed or is not the inventory's app_source,"
             f" so the rebuild produced a different release ({built.id}) from the one that the hosts run",
-            next_step=f"deploy the current source with {cluster.command('cluster release')},"
+            next_step=f"deploy the current source with {cluster.command('release')},"
             " then repeat this command",
         )
     return built

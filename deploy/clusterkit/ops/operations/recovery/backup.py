@@ -35,9 +35,11 @@ from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, PASSWORD_VARIABLE, Vault, write_private
 from clusterkit.ops.state.lock import cluster_lock, locked_progress
-from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.records import configurations, drain_marks
+from clusterkit.ops.state.records.configurations import Configuration
 from clusterkit.ops.state.records.drain_marks import DrainMark
 from clusterkit.ops.state.records.releases import Record, ReleaseEntry
+from clusterkit.ops.state.records.targets import Target
 from clusterkit.ops.state.sharing import old_cluster, snapshot
 from clusterkit.runtime.contract import formats, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -90,6 +92,8 @@ class Backup:
     """The names of the entries from `beat_schedule`. The scheduler deletes those that its app lacks."""
     revoked: dict[str, float] = field(default_factory=dict, repr=False)
     """The revoked task ids and stamps (`revokes.entries`), so that a loaded dump does not run them."""
+    configuration: dict[str, Any] | None = field(default=None, repr=False)
+    """The `Configuration` that a rollback had pinned, which the inventory does not show."""
     removed: tuple[str, ...] = ()
     """The settings that were taken out of an older backup's inventory on reading. They are not stored."""
 
@@ -135,6 +139,7 @@ class Backup:
                 drained=tuple(DrainMark(**mark) for mark in content.get("drained", ())),
                 statics=tuple(content.get("statics", ())),
                 revoked=dict(content.get("revoked", {})),
+                configuration=content.get("configuration"),
                 removed=tuple(removed),
             )
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -194,7 +199,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             queues = (key.removeprefix(pauses.PREFIX) for key in keys)
             paused = pauses.read(store, sorted(queues))
             revoked: Any = dict(store.zscan_iter(revokes.KEY, count=revokes.BATCH))
-        current = Record.load(cluster).current
+        current, pinned = Record.load(cluster).target, configurations.pinned(cluster)
         progress.start("Files")
         files = _files(cluster.directory)
         backup = Backup(
@@ -211,6 +216,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             drain_marks.marks(cluster),
             tuple(sorted(statics)),
             revoked,
+            asdict(pinned) if pinned else None,
         )
         progress.start("Encrypt")
         encrypted = vault.encrypt(backup.to_bytes())
@@ -347,7 +353,8 @@ def conflicts(
     cluster = cluster.model_copy(update={"directory": directory})
     if compare_secrets(backup, cluster, directory) is Secrets.FOREIGN:
         # What was cached from the other cluster's hosts does not match the backup's vault.
-        cached = ("pki", keystore.EXISTING_FILE, *snapshot.FILES, snapshot.STAMP) if cluster.on_hosts else ()
+        sealed = ("pki", keystore.EXISTING_FILE, keystore.CONFIGURATIONS_FILE)
+        cached = (*sealed, *snapshot.FILES, snapshot.STAMP) if cluster.on_hosts else ()
         paths = [
             keystore.path_of(cluster),
             *(cluster.state_dir / n for n in (keystore.PASSWORD_FILE, *cached)),
@@ -457,29 +464,33 @@ def _deploy(
         cluster = cluster.model_copy(update={"app_source": source})
     if backup.release and backup.release.findings is not None:
         cluster = cluster.model_copy(update={"restored_findings": tuple(backup.release.findings)})
-    overrides = up.Options(allow_missing=force, force=force, allow_stopped=force)
+    overrides = up.Options(source=source, allow_missing=force, force=force, allow_stopped=force)
     deployment = up.Deployment(cluster, console, overrides)
     deployment.check_existing_servers()
     with deployment.locked():
-        if source:
-            deployment.build()
-        elif wanted:
-            deployment.build(stored=wanted.id if _is_stored(deployment.cluster, wanted.id) else "")
+        if source or wanted:
+            is_stored = wanted and not source and _is_stored(deployment.cluster, wanted.id)
+            target = Target(
+                # A release that was rolled back to must not run its hooks again.
+                "rollback" if wanted and wanted.how == "rollback" else "up",
+                wanted.id if wanted and is_stored else "",
+                pinned=bool(source or (wanted and wanted.pinned)),
+            )
+            pinned = backup.configuration if wanted else None
+            deployment.build(target, Configuration.from_json(pinned) if pinned else None)
         else:
-            deployment.build(kept=deployment.pinned_release())
+            deployment.build()
         require_release(cluster, wanted, deployment.ready.built.id)
-        if not source:
-            deployment.check_source()
-        # A release that was rolled back to must not run its hooks again.
-        deployment.install("rollback" if wanted and wanted.how == "rollback" else "up")
-        deployment.converge_existing_servers()
+        deployment.check_source()
+        deployment.install()
+        deployment.check_servers()
         with deployment.hooks():
             deployment.converge()
             deployment.check_own_servers()
             with _result_store(deployment.cluster) as store:
                 kept = list(restore_store(backup, store, replace_entries=force))
                 paused = list(later_pauses(backup, store, deployment.cluster))
-            deployment.roll_out(pin=bool(source or (wanted and wanted.pinned)))
+            deployment.roll_out()
             probes = deployment.verify()
         return deployment.finish(probes), kept, paused
 

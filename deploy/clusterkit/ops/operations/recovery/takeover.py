@@ -25,7 +25,7 @@ from clusterkit.ops.state import identity
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, keystore, pki, secrets, variable_changes, vault
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
-from clusterkit.ops.state.records import takeover
+from clusterkit.ops.state.records import configurations, takeover
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import shared
 
@@ -115,6 +115,11 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
         record = _releases(cluster)
         hosts = prepare.check_hosts(cluster, progress, taking_over=True)
         progress.start(prepare.BUILD)
+        cluster, environment = configurations.with_pinned(cluster, environment)
+        if record.target and record.target.restores and not configurations.pinned(cluster):
+            progress.notify(
+                "the configuration that a rollback restored is lost, so the inventory's is deployed"
+            )
         built = prepare.running_release(cluster, set(extra_vars.targets(cluster, hosts).values()), progress)
         # Import the app first: the lost secrets may include ones that it needs to start.
         trial = extra_vars.for_release(cluster, _placeholders(cluster), environment, built, hosts)
@@ -145,7 +150,7 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
 
         add_to_audit(release=built.id)
         variable_changes.compare(cluster, environment, keys.secrets).save()  # keyed with the Erlang cookie
-        record.discard_unfinished()
+        record.reach_target()
         record.update_tasks(tasks, manifest.get("signatures"))
         takeover.finish(cluster)
         checks.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))

@@ -10,12 +10,13 @@ from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import addresses
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import status
+from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state.lock import locked_progress
-from clusterkit.ops.state.records import scale_marks
+from clusterkit.ops.state.records import configurations, scale_marks
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.plurals import counted
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -132,6 +133,14 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
             next_step=f"change its number of replicas, or change its `concurrency` and deploy {export}",
         )
     pool, size = nodes[name].pool, nodes[name].concurrency
+    inventory = loader.load(cluster.directory, cluster.root) if configurations.pinned(cluster) else cluster
+    written = {node.name: node.pool for node in inventory.worker_nodes}
+    if written.get(name) != pool:
+        raise BadInputError(
+            f"a rollback has restored the {pool} pool of worker node {name!r}, but the inventory's"
+            f" concurrency is for {written.get(name)}",
+            next_step=f"set `pool: {pool}` for that node in the inventory, then run the command again",
+        )
     if isinstance(size, Sizes):
         raise BadInputError(
             f"worker node {name!r} autoscales its concurrency between {size.min} and {size.max},"

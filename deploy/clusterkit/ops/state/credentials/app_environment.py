@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import stat
 import subprocess
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -43,6 +43,21 @@ class AppEnvironment:
     alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
     """Values of the secrets under `alerts` in the inventory, by key. The app's services do not get them."""
     certificate: flower_certificate.OwnCertificate | None = None
+    files: Mapping[str, str] = field(repr=False, default_factory=dict)
+    """The variables of the inventory's `env_file`."""
+    secrets: Mapping[str, str] = field(repr=False, default_factory=dict)
+    """The values of the app's secrets, by `Origin.key`."""
+
+    def with_variables_of(self, cluster: Cluster) -> AppEnvironment:
+        """Return a copy with the plain variables of ``cluster``, which must declare the same secrets."""
+        services = {
+            service: {
+                **self.files,
+                **{name: self.secrets[of.key] if isinstance(of, Origin) else of for name, of in own.items()},
+            }
+            for service, own in declared(cluster).items()
+        }
+        return replace(self, services=services)
 
     def of(self, service: str) -> Mapping[str, str]:
         """Return the variables of ``service``. Only worker nodes have variables of their own."""
@@ -96,11 +111,14 @@ def load(cluster: Cluster) -> AppEnvironment:
     """
     reader = _Reader(cluster)
     from_files = reader.env_file()
+    secrets = {
+        origin.key: reader.value(name, origin)
+        for variables in declared(cluster).values()
+        for name, origin in variables.items()
+        if isinstance(origin, Origin)
+    }
     resolved = AppEnvironment(
-        {
-            service: from_files | {name: reader.value(name, variable) for name, variable in variables.items()}
-            for service, variables in declared(cluster).items()
-        },
+        {},
         {
             # In a file, `receivers.oncall.routing_key` is called `oncall_routing_key`.
             key: reader.value(
@@ -109,7 +127,9 @@ def load(cluster: Cluster) -> AppEnvironment:
             for key, source in cluster.alerts.secrets.items()
         },
         reader.certificate(),
-    )
+        from_files,
+        secrets,
+    ).with_variables_of(cluster)
     for service, variables in resolved.services.items():
         if (length := len(packed(variables))) > _MAX_LENGTH:
             _, largest = max((len(packed({name: value})), name) for name, value in variables.items())

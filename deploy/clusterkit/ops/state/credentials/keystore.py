@@ -4,8 +4,9 @@
   Vault, and rewritten only when a password or the CA changes. For a cluster on hosts, the file is in the
   inventory folder, so that any clone can operate the cluster. Otherwise it is in the state directory.
 - `vault-password`, in the state directory, is generated with the vault unless the operator sets a password.
-- The file `sealed`, stored on the hosts, holds the host certificates and the clients' connection settings,
-  which change without a Git commit. It also has a copy of the newest `vault.yml`, used to detect and update
+- The file `sealed`, stored on the hosts, holds the host certificates, the clients' connection settings and
+  each release's configuration, which change without a Git commit.
+  It also has a copy of the newest `vault.yml`, used to detect and update
   an outdated clone. `sealed` is encrypted with the random key, so a compromised host can neither forge the
   file nor use it to guess the vault password. A cluster without hosts has no such file.
 
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
 SEALED_FILE, PASSWORD_FILE = "sealed", "vault-password"
 #: In the state directory: the record of `state.existing`.
 EXISTING_FILE: Final = "existing-servers"
+#: In the state directory: the record of `records.configurations`.
+CONFIGURATIONS_FILE: Final = "configurations"
 #: Shared with the hosts in plain text. It exists if the vault has a `vhost`, which `reset` must know even
 #: if the vault is unreadable.
 _OWN_VHOST_FILE: Final = "own-vhost"
@@ -64,7 +67,7 @@ _TRUSTED_CAS: Final = "pki/ca.pem"
 #: Patterns of the files in the state directory that are rebuilt from `sealed`.
 _CACHED: Final = (
     *(f"{name}.json" for name in ("operator", *OWN_PRODUCERS, "producers/*")),
-    *("ca.pem", "pki/authorities", "ca-*.pem", EXISTING_FILE),
+    *("ca.pem", "pki/authorities", "ca-*.pem", EXISTING_FILE, CONFIGURATIONS_FILE),
 )
 _FIELDS: Final = {"cluster": str, "revision": int, "changed": str, "key": str, "passwords": dict, "ca": dict}
 _READABLE_BY_OTHERS: Final = 0o077

@@ -67,7 +67,7 @@ def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> Variab
     timestamp = datetime.now().astimezone().isoformat(timespec="seconds")
 
     def entry(name: str, value: str) -> tuple[str, str]:
-        digest = hmac.new(secrets.erlang_cookie.encode(), value.encode(), "sha256").hexdigest()
+        digest = _digest(value, secrets)
         return digest, times.get((name, digest), timestamp)
 
     now = {
@@ -75,6 +75,16 @@ def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> Variab
         for service, variables in found.services.items()
     }
     return VariableChanges(cluster.state_dir / _FILE, before, now)
+
+
+def of_secrets(found: AppEnvironment, secrets: Secrets) -> dict[str, str]:
+    """Return a digest of each variable of the app that is not plain, by its key in the inventory."""
+    values = {**found.secrets, **{f"env_file.{name}": value for name, value in found.files.items()}}
+    return {key: _digest(value, secrets) for key, value in values.items()}
+
+
+def _digest(value: str, secrets: Secrets) -> str:
+    return hmac.new(secrets.erlang_cookie.encode(), value.encode(), "sha256").hexdigest()
 
 
 @dataclass(frozen=True)

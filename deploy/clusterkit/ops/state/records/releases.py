@@ -1,6 +1,8 @@
 """The release history of a cluster: which release was deployed, when and by whom.
 
-The history is a JSON list in the state directory, newest last. Writing it requires the cluster lock.
+A release is a build and the app's configuration (`configurations`). `targets` decides from the history what a
+command deploys. The history is a JSON list in the state directory, newest last. Writing it requires the
+cluster lock.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.ops.state.records import targets
 from clusterkit.ops.state.sharing import shared
 
 if TYPE_CHECKING:
@@ -39,6 +42,7 @@ class ReleaseEntry:
     """One deployment of a release, as recorded in the release history.
 
     Attributes:
+        id: The ID of the build.
         source: The location of the code that the release was built from.
         tasks: The queue of each task, by task name.
         signatures: The parameters of the tasks, or None if none were recorded.
@@ -52,8 +56,11 @@ class ReleaseEntry:
         blamed: The task of that regression, if it has one.
         as_sender: Whether the regression is in the calls of that task that the release sent.
         failed: Whether the rollout stopped with an error. An incomplete one was otherwise interrupted.
-        withdrawn: Whether the incomplete rollout was undone, or replaced by another.
+        withdrawn: Whether the incomplete rollout was undone, or replaced by another. A rollback never is.
         ended: When the rollout reached every host, or was undone; otherwise empty.
+        configuration: The number of the configuration among those of this build, or 0 if none was recorded.
+        restores: Whether that configuration is pinned too, because a rollback has restored it.
+        rejects: The `name` of the unfinished release that a rollback has left.
     """
 
     id: str
@@ -74,6 +81,14 @@ class ReleaseEntry:
     ended: str = ""
     signatures: Signatures | None = field(default=None, repr=False)
     findings: list[str] | None = field(default=None, repr=False)
+    configuration: int = 0
+    restores: bool = False
+    rejects: str = ""
+
+    @property
+    def name(self) -> str:
+        """The build's ID with the configuration's number, such as `97c91c4ffc7c.2`."""
+        return f"{self.id}.{self.configuration}" if self.configuration else self.id
 
     @property
     def outcome(self) -> str:
@@ -90,10 +105,11 @@ class ReleaseEntry:
         return f"release {self.id} was stopped" + (f" for task {self.blamed}" if self.blamed else "")
 
     def why_pinned(self, cluster: Cluster) -> str:
-        """Return a message that explains why `cluster up` keeps this release, and how to replace it."""
+        """Return a message that explains why `up` keeps this release, and how to replace it."""
+        also = ", with its variables, pools and limits" if self.restores else ""
         return (
-            f"the release stays {self.id} ({self.how} by {self.who} at {self.when}, source `{self.source}`)."
-            f" To deploy the inventory's app_source, run {cluster.command('cluster release')}, or add --unpin"
+            f"the release stays {self.id}{also} ({self.how} by {self.who} at {self.when}, source"
+            f" `{self.source}`). To deploy the inventory's, run {cluster.command('release')}, or add --unpin"
             " to `up`"
         )
 
@@ -101,7 +117,8 @@ class ReleaseEntry:
 class Record:
     """The release history of one cluster, oldest first.
 
-    ``entries`` has the complete rollouts and the unfinished one, and ``withdrawn`` has all others.
+    ``entries`` has the complete rollouts, all rollbacks and the unfinished rollout, and
+    ``withdrawn`` has all others.
     """
 
     def __init__(
@@ -126,6 +143,16 @@ class Record:
         return next(reversed(self._completed()), None)
 
     @property
+    def lineage(self) -> list[ReleaseEntry]:
+        """The releases that were deployed and not rejected since, oldest first."""
+        return targets.lineage(self.entries)
+
+    @property
+    def target(self) -> ReleaseEntry | None:
+        """The release to keep or to return to: `current`, or the destination of a later rollback."""
+        return next(reversed(self.lineage), None)
+
+    @property
     def unfinished(self) -> ReleaseEntry | None:
         """The latest release if it reached only some hosts; otherwise None."""
         return self.entries[-1] if self.entries and not self.entries[-1].complete else None
@@ -140,23 +167,26 @@ class Record:
         }
 
     def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
-        """Return the current release if a deployment must keep it instead of building the app, else None.
+        """Return the `target` if a deployment must keep it instead of building the app, else None.
 
         A release is kept after a rollback, or if it was not built from the inventory's `app_source`.
         """
-        current = self.current
-        if not current or not current.pinned:
-            return None
-        return None if current.how == "release" and current.source == cluster.app_source else current
+        target = self.target
+        return target if target and targets.is_pinned(target, cluster.app_source) else None
 
-    def previous(self) -> ReleaseEntry | None:
-        """Return the rollback target: the newest fully deployed release other than the last one, or None."""
-        newest = self.entries[-1].id if self.entries else ""
-        return next((entry for entry in reversed(self._completed()) if entry.id != newest), None)
+    def find(self, name: str) -> ReleaseEntry | None:
+        """Return the entry that a rollback to the build ID or `ReleaseEntry.name` would choose, or None."""
+        return targets.find(self.entries, name)
 
-    def find(self, release_id: str) -> ReleaseEntry | None:
-        """Return the newest history entry for ``release_id``, or None."""
-        return next((entry for entry in reversed(self.entries) if entry.id == release_id), None)
+    def name_of(self, entry: ReleaseEntry) -> str:
+        """Return the ID of ``entry`` for a user, with the number only if its build has several of them."""
+        others = (other for other in (*self.withdrawn, *self.entries) if other.id == entry.id)
+        return entry.name if any(other.name != entry.name for other in others) else entry.id
+
+    def way_to(self, entry: ReleaseEntry) -> tuple[str, ...]:
+        """Return the arguments of `clusterkit` that roll back to ``entry``, or finish that rollback."""
+        is_code_only = entry.how == "rollback" and not (entry.complete or entry.restores)
+        return ("rollback", entry.id, "--code-only") if is_code_only else ("rollback", self.name_of(entry))
 
     def periods(self, release_id: str) -> tuple[tuple[datetime, datetime], ...]:
         """Return the (start, end) of each period in which a host may have run ``release_id``."""
@@ -201,7 +231,7 @@ class Record:
                 f"nothing was changed: release {release_id} was stopped by the canary check at"
                 f" {stopped[-1].when}: {stopped[-1].regression}",
                 next_step="fix the app or revert the change; if the cause was outside the app, run"
-                f" {cluster.command('cluster release', '--allow-stopped')} to compare the release again",
+                f" {cluster.command('release', '--allow-stopped')} to compare the release again",
             )
 
     def complete(self) -> None:
@@ -254,13 +284,12 @@ class Record:
         known = self.current if not self.unfinished else None
         return bool(known and (known.id, known.pinned) == (release_id, False))
 
-    def discard_unfinished(self) -> None:
-        """Withdraw the newest release if it reached only some hosts.
-
-        Call this once all hosts are running the last fully deployed release again.
-        """
+    def reach_target(self) -> None:
+        """Record that all hosts run the `target`: withdraw an unfinished release, and complete a rollback."""
         if self.unfinished:
             self._write(self._without_unfinished(ended=_now()))
+        if self.unfinished:
+            self.complete()
 
     def update_tasks(
         self, tasks: dict[str, str | None], signatures: Signatures | None, findings: list[str] | None = None
@@ -276,7 +305,10 @@ class Record:
 
     def _without_unfinished(self, ended: str = "") -> list[ReleaseEntry]:
         return [
-            entry if entry.complete else replace(entry, withdrawn=True, ended=ended) for entry in self.entries
+            entry
+            if entry.complete or entry.how == "rollback"
+            else replace(entry, withdrawn=True, ended=ended)
+            for entry in self.entries
         ]
 
     def _write(self, entries: list[ReleaseEntry]) -> None:

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import commands
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.sharing import shared
@@ -64,7 +64,7 @@ def test_accepts_the_oldest_version_but_none_of_the_releases_before_it(request, 
         deploy(cluster, "r1", "1.0.0rc2")
         deploy(cluster, "r2", "1.0.0rc3")
     with pytest.raises(BadInputError, match="release r1 was built by a clusterkit older than"):
-        rollout.rollback(cluster, Console(quiet=True))
+        commands.rollback(cluster, Console(quiet=True))
     with lock.cluster_lock(cluster):
         deploy(cluster, "r1", "1.0.0rc2")  # 1.0.0rc3 could roll back to it
     with pytest.raises(OldClusterError), lock.cluster_lock(cluster):

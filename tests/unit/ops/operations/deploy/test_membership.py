@@ -12,7 +12,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import UNREACHABLE, ServiceStatus
 from clusterkit.ops.operations.deploy import membership
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import order
 from clusterkit.ops.state.records import deployed
 from tests.unit.ops.conftest import HOSTS
 
@@ -60,7 +60,7 @@ def test_skips_a_host_on_request_and_then_until_it_is_back(
     assert membership.skip(cluster, PROGRESS, servers=False).skipped == ()
     assert membership.skip(cluster, PROGRESS, unreachable=True).skipped == (), "`up` needs the broker"
     rest = membership.skip(cluster, PROGRESS, unreachable=True, servers=False)
-    assert rollout.order_of(rest, ("h1", "h2")) == (("h2",),)
+    assert order.order_of(rest, ("h1", "h2")) == (("h2",),)
     deployed.update(cluster, skipped={"h1": deployed.Stamp()})
     assert membership.skip(cluster, PROGRESS, servers=False).skipped == ("h1",)
     down.append("h2")
@@ -68,4 +68,4 @@ def test_skips_a_host_on_request_and_then_until_it_is_back(
         membership.skip(cluster, PROGRESS, unreachable=True, servers=False)
     down.clear()
     back = membership.skip(cluster, PROGRESS, servers=False)
-    assert rollout.order_of(back, ("h1", "h2")) == (("h2",), ("h1",)), "it is not the canary"
+    assert order.order_of(back, ("h1", "h2")) == (("h2",), ("h1",)), "it is not the canary"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -28,10 +29,11 @@ from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations.deploy import extra_vars, membership, up
-from clusterkit.ops.operations.release import compatibility, rollout
+from clusterkit.ops.operations.deploy import extra_vars, membership, task_queues, up
+from clusterkit.ops.operations.release import commands, compatibility, listing, rollout, summary
 from clusterkit.ops.operations.release.canary import Watch
-from clusterkit.ops.operations.release.rollout import Rollout, batches
+from clusterkit.ops.operations.release.order import batches
+from clusterkit.ops.operations.release.rollout import Rollout
 from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import playbook, session
@@ -39,7 +41,9 @@ from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records.configurations import Configuration
 from clusterkit.ops.state.records.releases import Record, ReleaseEntry
 from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
@@ -151,7 +155,8 @@ def start(monkeypatch: pytest.MonkeyPatch, record: Record) -> Start:
             app_variables=SimpleNamespace(save=lambda: None),
         )
         progress, plays = Progress("", [], Console(quiet=True)), {"worker": ["localhost"]}
-        step = Rollout(CLUSTER, ready, record, progress, how, plays, old)
+        again = {"up": ("cluster up",), "release": ("release",), "rollback": ("rollback", "new")}[how]
+        step = Rollout(CLUSTER, ready, record, progress, how, plays, old, again)
         step.install()
         assert hosts.calls.pop() == "install new: release"
         return step, hosts
@@ -187,7 +192,7 @@ def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(
     with pytest.raises(ReleaseError, match="failed on the canary h1") as failed:
         step.activate((("h1",), ("h2",)), step.new_entry())
     assert hosts.calls[3:] == ["clients tasks.a tasks.b", "rollout old: scheduler"]
-    assert f"clusterkit cluster {how} again" in failed.value.next_step
+    assert f" {how} again" in failed.value.next_step
     assert [entry.id for entry in step.record.entries] == ["old"]
 
 
@@ -207,6 +212,7 @@ def test_records_the_signatures_and_knows_the_way_back(
     step.check(allow_missing=False)
     assert given == {"accept": False, "is_back": is_back}
     step.activate((("h1",),), None if undoes else step.new_entry())
+    step.record.reach_target()
     assert [release.signatures for release in compatibility.running(step.record)] == [
         hosts.manifest["signatures"]
     ]
@@ -220,14 +226,16 @@ def test_old_nodes_get_their_concurrency_back_if_the_canary_fails(
     step, hosts = start(A, A)
     first, *others = CLUSTER.worker_nodes
     resized = (first.model_copy(update={"concurrency": 37}), *others)
-    step._before, step.cluster = CLUSTER, CLUSTER.model_copy(update={"worker_nodes": resized})
+    step.unadopted, step.cluster = CLUSTER, CLUSTER.model_copy(update={"worker_nodes": resized})
     hosts.failing = 1
     with pytest.raises(ReleaseError, match="failed on the canary h1"):
         step.activate((("h1",),), step.new_entry())
     assert written == [(CLUSTER, first.name)]
 
 
-@pytest.mark.parametrize(("is_new", "advice"), [(True, "cluster rollback"), (False, "undo the change")])
+@pytest.mark.parametrize(
+    ("is_new", "advice"), [(True, "clusterkit rollback old "), (False, "undo the change")]
+)
 def test_advises_a_rollback_after_a_later_batch_only_if_the_release_is_new(
     start: Start, is_new: bool, advice: str
 ) -> None:
@@ -262,9 +270,68 @@ def test_offers_to_skip_a_host_that_dies_during_a_release(
     monkeypatch.setattr(playbook, "run", run)
     with pytest.raises(ReleaseError) as failed, membership.offering_to_skip(CLUSTER, "release"):
         step.activate((("h1",), ("h2", "h3")), step.new_entry())
-    offer = f", or deploy without h{batch}: clusterkit cluster release --skip-unreachable"
+    offer = f", or deploy without h{batch}: clusterkit release --skip-unreachable"
     assert failed.value.next_step.endswith(offer) is is_lost
     assert not (is_lost and "fix the app" in failed.value.next_step)
+
+
+@pytest.mark.parametrize("batch", [1, 2])
+def test_a_failed_rollback_stays_the_target_and_names_both_ways(start: Start, batch: int) -> None:
+    step, hosts = start(A, A, "rollback")
+    hosts.failing = batch
+    with pytest.raises(ReleaseError) as failed:
+        step.activate((("h1",), ("h2",)), step.new_entry())
+    assert step.record.target == step.record.unfinished is not None
+    assert re.findall(r"clusterkit [\w ]+", failed.value.next_step) == [
+        "clusterkit rollback old",
+        "clusterkit rollback new",
+    ]
+    assert failed.value.remedy.arguments == ("clusterkit", "rollback", "new")
+
+
+def test_counts_many_hosts_and_names_only_the_one_that_failed(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step, _ = start(A, A)
+    order = batches([f"h{number}" for number in range(1, 31)], (), "", 0)
+    failures = [playbook.Failure("Run the worker nodes", "h29", {"unreachable": True})]
+
+    def run(*_: Any) -> Outcome:
+        raise playbook._error(CLUSTER, Outcome(failures=failures, plays=len(order)), None, "rollout", [])
+
+    monkeypatch.setattr(playbook, "run", run)
+    monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter())
+    with pytest.raises(ReleaseError, match="21 hosts switched") as failed, step.accounting():
+        step.activate(order, step.new_entry())
+    assert re.findall(r"\bh\d+", f"{failed.value} {failed.value.next_step}") == ["h29"]
+    output = io.StringIO()
+    summary.show(summary.RolloutResult("new", "old", order, 1, ()), Console(file=output))
+    assert output.getvalue() == "released  new in 1 s: 30 hosts in 4 batches (before: old)\n"
+
+
+def test_hosts_that_return_from_a_withdrawn_release_lose_its_variables(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step, hosts = start(A, A)
+    good, step.cluster = (CLUSTER.model_copy(update={"environment": {"MODE": mode}}) for mode in "gb")
+    step.previous, step.ready.environment = Configuration.of(good, (), {}), AppEnvironment({})
+    returned, variables = [], extra_vars.for_release
+    monkeypatch.setattr(extra_vars, "for_release", lambda *given: returned.append(given) or variables(*given))
+    hosts.interrupted = 1
+    with pytest.raises(InterruptedByUserError):
+        step.activate((("h1",),), step.new_entry())
+    ((_, _, environment, built, _),) = returned
+    assert (built.id, environment.of("worker-cpu")) == ("old", {"MODE": "g"})
+
+
+def test_an_older_broker_is_trusted_only_with_a_recorded_timeout() -> None:
+    def limited(seconds: int) -> Cluster:
+        nodes = tuple(node.model_copy(update={"time_limit": seconds}) for node in CLUSTER.worker_nodes[:1])
+        return CLUSTER.model_copy(update={"worker_nodes": nodes, "omitted": {}})
+
+    assert task_queues.lacking_node_timeout(limited(7_200), limited(3_600)) == 0
+    assert task_queues.lacking_node_timeout(limited(3_600), limited(7_200)) > 7_200
+    assert task_queues.lacking_node_timeout(None, limited(3_600)) > 3_600
 
 
 def test_does_not_advise_up_after_a_failed_undrain(start: Start) -> None:
@@ -423,7 +490,7 @@ def test_warns_of_failures_that_the_comparison_did_not_see(
     with step.accounting():
         step.activate((("h1",),), step.new_entry())
     output = io.StringIO()
-    rollout.show(rollout.RolloutResult("new", "old", (), 1, (), failures=step.failures), Console(file=output))
+    summary.show(summary.RolloutResult("new", "old", (), 1, (), failures=step.failures), Console(file=output))
     failed, dead = output.getvalue().splitlines()[1:]
     assert failed.startswith("warning   failed tasks meanwhile: 1 (tasks.a: 1); see clusterkit failed list")
     assert "run clusterkit failed retry --since " in failed
@@ -437,7 +504,7 @@ def test_ctrl_c_says_that_it_leaves_a_release_that_is_not_compared(start: Start)
     hosts.interrupted = 1
     with pytest.raises(InterruptedByUserError, match=r"not withdrawn, because .* stops first") as interrupted:
         step.activate((("h1",),), step.new_entry())
-    assert "cluster rollback" in interrupted.value.next_step
+    assert "clusterkit rollback old" in interrupted.value.next_step
     assert hosts.calls == ["rollout new: worker"]
     assert step.record.unfinished
 
@@ -495,7 +562,7 @@ def test_advises_a_rollback_before_the_retry_if_a_host_cannot_return(start: Star
     hosts.failing, hosts.broken = 2, {"new", "old"}
     with pytest.raises(ReleaseError, match="h1 could not return") as stopped:
         step.activate((("h1",), ("h2",)), step.new_entry())
-    assert stopped.value.next_step.startswith("run clusterkit cluster rollback, then run clusterkit failed")
+    assert stopped.value.next_step.startswith("run clusterkit rollback old, then run clusterkit failed")
     assert step.record.unfinished
     assert step.record.unfinished.outcome == "stopped"
 
@@ -518,17 +585,17 @@ def test_stopped_release_stays_unfinished_on_a_node_that_replaced_none(
         step.activate((("h1",), ("h2",)), step.new_entry())
     assert (f"still run the new release: {node}" in str(stopped.value)) is stays
     assert ("No worker host runs the new release" in str(stopped.value)) is not stays
-    assert stopped.value.next_step.startswith("run clusterkit cluster rollback") is stays
+    assert stopped.value.next_step.startswith("run clusterkit rollback old") is stays
     assert bool(step.record.unfinished) is stays
 
 
 def test_a_new_host_is_not_the_canary_of_a_new_release(start: Start) -> None:
-    step, hosts = start(A, A, "up")
+    step, _ = start(A, A, "up")
     facts: Any = {name: SimpleNamespace(running=name != "new") for name in ("new", "h1", "h2")}
     step.ready.hosts.update(facts)
     step.plays["worker"] = list(facts)
-    up._activate(step, is_new=True)
-    assert hosts.workers[-1] == "h1,h2,new"
+    deployment: Any = SimpleNamespace(rollout=step)
+    assert up.Deployment._order(deployment) == (("h1",), ("h2", "new"))
 
 
 @pytest.fixture
@@ -622,7 +689,7 @@ class Broker:
 
 
 def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, record: Record
 ) -> None:
     skipped: set[str] = set()
 
@@ -635,8 +702,14 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
     app = SimpleNamespace(backend=SimpleNamespace(client=SimpleNamespace(set=expected.__setitem__)))
     monkeypatch.setattr(session, "operator_app", lambda _: app)
     monkeypatch.setattr(session, "monitor", lambda _: Broker())
-    with pytest.raises(ClusterUnhealthyError, match="cpu@h1 did not answer on queue cpu"):
-        rollout._health_check(CLUSTER, Progress("", [], Console(quiet=True)))
+    roll(record, entry("old"))
+    roll(record, entry("new"))
+    deployment = commands.AppDeployment(CLUSTER, Console(quiet=True), verb="release")
+    deployment.record, deployment.progress = record, Progress("", [], Console(quiet=True))
+    deployment.ready, deployment.rollout = SimpleNamespace(variables={}), SimpleNamespace(outcome=Outcome())
+    with pytest.raises(ClusterUnhealthyError, match="cpu@h1 did not answer on queue cpu") as failed:
+        deployment.verify()
+    assert failed.value.next_step.endswith("or run clusterkit rollback old")
     assert skipped == {"io"}
     assert json.loads(expected[EXPECTED])["nodes"].keys() == dict(CLUSTER.expected_nodes()).keys()
 
@@ -655,26 +728,6 @@ def record(tmp_path: Path) -> Record:
 def roll(record: Record, entry: ReleaseEntry) -> None:
     record.start(entry)
     record.complete()
-
-
-def test_rolls_back_to_the_previous_release(record: Record) -> None:
-    roll(record, entry("one"))
-    assert record.previous() is None
-    roll(record, entry("two"))
-    before = record.previous()
-    assert before
-    assert before.id == "one"
-
-
-def test_unfinished_release_rolls_back_to_the_last_complete_one(record: Record) -> None:
-    roll(record, entry("one"))
-    roll(record, entry("two"))
-    record.start(entry("three"))
-    assert record.unfinished
-    assert record.current
-    before = record.previous()
-    assert before
-    assert (record.current.id, before.id) == ("two", "two")
 
 
 def test_known_tasks_include_those_of_an_unfinished_release(record: Record) -> None:
@@ -736,10 +789,9 @@ def test_canary_failure_keeps_an_earlier_unfinished_release(record: Record) -> N
     record.start(entry("three"))
     record.start(entry("four"))
     record.abandon()
-    before = record.previous()
     assert record.unfinished
-    assert before
-    assert (record.unfinished.id, before.id) == ("three", "two"), "not back to one, which no host runs"
+    assert record.target
+    assert (record.unfinished.id, record.target.id) == ("three", "two"), "not back to one, which no host runs"
 
 
 def test_release_is_new_until_it_has_reached_all_hosts(record: Record) -> None:
@@ -760,7 +812,7 @@ def test_redeploying_the_same_release_adds_no_entry(record: Record) -> None:
 def test_keeping_the_release_discards_an_unfinished_one(record: Record) -> None:
     roll(record, entry("one"))
     record.start(entry("two"))
-    record.discard_unfinished()
+    record.reach_target()
     assert [entry.id for entry in record.entries] == ["one"]
 
 
@@ -790,7 +842,7 @@ def test_release_list_is_not_truncated_on_a_narrow_terminal() -> None:
     entry = releases.new_entry("1f0c2a9b7d3e", "rollback", "git+https://example.org/a/long/address@v2", {})
     entry = replace(entry, when="2026-12-17T22:23:05+00:00", who="alice@control.example.org")
     output = io.StringIO()
-    known = rollout.KnownRelease(entry, ("h1", "h2"), ("h1", "h2"), current=True)
+    known = listing.KnownRelease(entry, ("h1", "h2"), ("h1", "h2"), current=True, name=entry.id)
     views.show_releases(CLUSTER, [known], Console(file=output, width=80))
     assert "1f0c2a9b7d3e *  2026-12-17 22:23  " in output.getvalue()
     assert "…" not in output.getvalue()

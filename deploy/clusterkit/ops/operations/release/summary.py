@@ -1,0 +1,94 @@
+"""What a release or a rollback prints: the changes of a rollback beforehand, and the result at the end."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from rich.markup import escape
+
+from clusterkit.ops.operations.release.order import are_many, hosts_of
+from clusterkit.runtime.util.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from clusterkit.ops.health.models import NodeStatus
+    from clusterkit.ops.operations.deploy.options import Deployed
+    from clusterkit.ops.state.records import releases
+    from clusterkit.ops.state.records.configurations import Configuration
+
+
+@dataclass(frozen=True)
+class RolloutResult:
+    """The result of a rollout: the new and previous release ids, the batches of hosts and the duration.
+
+    ``verdict`` is that of the canary check, and ``missing_evidence`` says why a new release has not passed.
+    ``failures`` are warnings about the tasks that failed meanwhile, on either release, and about the
+    receivers of start-up signals that have raised.
+    ``unseen_tasks`` are those that the canary check, if it ran, did not see succeed on the new release.
+    ``idle`` means that a local cluster had no tasks to compare, which deserves no warning.
+    """
+
+    release: str
+    before: str
+    batches: tuple[tuple[str, ...], ...]
+    seconds: float
+    nodes: tuple[NodeStatus, ...]
+    verdict: releases.Verdict = ""
+    missing_evidence: str = ""
+    failures: tuple[str, ...] = ()
+    unseen_tasks: tuple[str, ...] = ()
+    idle: bool = False
+
+
+def of_rollback(
+    name: str, recorded: Configuration | None, present: Sequence[Configuration], *, code_only: bool
+) -> tuple[str, str]:
+    """Return what a rollback to the release ``name`` restores, and what it leaves although that differs.
+
+    ``recorded`` is that release's configuration. ``present`` has the inventory's, then those that hosts run.
+    """
+    code = f"the code of release {name}"
+    if recorded is None:
+        return (
+            f"only {code}, because its configuration was not recorded",
+            "the inventory's variables, pools, limits and all other settings; migrations",
+        )
+    inventory, others = present[0], present[0].other_differences(recorded)
+    if code_only:
+        return f"only {code}", "; ".join([*inventory.differences(recorded), *others, "migrations"])
+    keys = list(dict.fromkeys(key for now in present for key in now.differences(recorded)))
+    for node, scope in recorded.scopes.items():
+        key = f"worker_nodes.{node}.concurrency"
+        if key in others and node in inventory.scopes and inventory.scopes[node].pool != scope.pool:
+            others.remove(key)
+            keys.append(f"{key}, which follows the pool")
+    return "; ".join([code, *keys]), "; ".join([*others, "migrations"])
+
+
+def show(rolled: RolloutResult, console: Console) -> None:
+    """Print the result of a rollout, and the old worker nodes that are still finishing tasks."""
+    order = ", then ".join(" and ".join(hosts) for hosts in rolled.batches)
+    if are_many(hosts := hosts_of(rolled.batches)):
+        order = f"{len(hosts)} hosts in {counted(len(rolled.batches), 'batch', 'batches')}"
+    before = f" (before: {rolled.before})" if rolled.before else ""
+    released = f"[green]released[/]  {rolled.release} in {rolled.seconds:.0f} s: {order}{before}"
+    console.print(released, highlight=False, soft_wrap=True)
+    retiring = {node.celery_name: node.running for node in rolled.nodes if node.retiring}
+    lines = [f"{name} is finishing {counted(tasks, 'task')}" for name, tasks in retiring.items()]
+    if are_many(retiring):
+        lines = [f"{len(retiring)} nodes are finishing {counted(sum(retiring.values()), 'task')}"]
+    for line in lines:
+        console.print(f"          {line} on the previous release", highlight=False)
+    show_warnings(rolled, console)
+
+
+def show_warnings(done: RolloutResult | Deployed, console: Console) -> None:
+    """Print the last lines of a deployment."""
+    missing = "" if done.idle else done.missing_evidence
+    unproven = [f"released with not enough evidence: {missing}"] if missing else []
+    for warning in (*done.failures, *unproven):
+        console.print(f"[yellow]warning[/]   {escape(warning)}", highlight=False, emoji=False, soft_wrap=True)
