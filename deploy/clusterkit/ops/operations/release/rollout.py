@@ -316,7 +316,7 @@ class Rollout:
         if watch:
             self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
             self.unseen_tasks = watch.unseen_tasks()
-            self.idle = not cluster.on_hosts and watch.was_idle() and not watch.owes_evidence()
+            self.idle = not cluster.on_hosts and watch.was_idle() and not self._stops
             record.judge(watch.verdict)
             self._show_verdict(watch)
         elif self.is_new_code(release_id) and not cluster.servers_only:
