@@ -203,7 +203,7 @@ def up(
     from clusterkit.ops.config import monitoring
     from clusterkit.ops.inventory.loader import POOL_FILE
     from clusterkit.ops.operations.deploy import up
-    from clusterkit.ops.operations.release import rollout
+    from clusterkit.ops.operations.release import summary
     from clusterkit.ops.remote import timings
     from clusterkit.ops.state.records import drain_marks
 
@@ -233,7 +233,7 @@ def up(
         stdout.print(timings.table(done.ran, done.seconds))
     views.show_deployed(loaded, done, stdout)
     views.show_drained(drain_marks.marks(loaded), stdout)
-    rollout.show_warnings(done.failures, done.missing_evidence, stdout)
+    summary.show_warnings(done, stdout)
 
 
 @cluster_commands.command("status")

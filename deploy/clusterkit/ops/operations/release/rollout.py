@@ -20,7 +20,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import advisories, app_report, app_settings
 from clusterkit.ops.health import checks
 from clusterkit.ops.operations.deploy import extra_vars, membership
-from clusterkit.ops.operations.release import compatibility, stop_first, summary
+from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.operations.release.compatibility import Interface
@@ -408,9 +408,3 @@ def node_status(cluster: Cluster, app: AppEnvironment) -> tuple[tuple[NodeStatus
         for node in status.nodes(cluster, session.operator_app(cluster))
     )
     return nodes, tuple(map(str, problems.of_start_errors(cluster, nodes)))
-
-
-def show_warnings(failures: Sequence[str], missing_evidence: str, console: Any) -> None:
-    """Print the last lines of a deployment."""
-    done = summary.RolloutResult("", "", (), 0, (), "", missing_evidence, tuple(failures))
-    summary.show_warnings(done, console)
