@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from clusterkit.ops.inventory import loader
+from clusterkit.runtime import client
 from clusterkit.runtime.release.checks.findings import RULES
 from tests.support.checks.app_findings import subjects
 from tests.support.clusters.livecluster import LiveCluster
@@ -164,3 +165,12 @@ def test_the_guides_function_returns_a_queues_length(live: LiveCluster) -> None:
     for priority in (None, 0, 9):
         producer.send_task("any.task", queue="io", priority=priority)
     eventually(lambda: names["queue_length"](producer, "io") == 3, what="the tasks are counted")
+
+
+def test_a_task_that_inspects_is_not_told_to_use_the_operators_credentials(
+    live: LiveCluster, tmp_path: Path
+) -> None:
+    (file := tmp_path / "worker.json").write_text(json.dumps(live.file("worker").to_json()))
+    with client.connect(path=file) as app:
+        error = app.task(lambda: app.control.ping(limit=1), name="asks", shared=False).apply().result
+    assert "no setting allows that in a task" in error.next_step
