@@ -25,10 +25,13 @@ def observe(cluster: Cluster) -> Deployments:
     entries = [] if (cluster.state_dir / snapshot.BASELINE).exists() else audit.entries(cluster, _COMMANDS)
     ups = [entry for entry in entries if entry.command.split()[:2] == ["cluster", "up"]]
     is_refused = ups and not record.entries and ups[-1].code == ReleaseError.exit_code
+    pinned = record.pinned(cluster)
     return Deployments(
         is_locked=bool(lock.holder(cluster)),
         release=_release(record),
         up=_up(ups),
+        rollback=next(map(record.way_to, record.lineage[-2:-1]), ()),
+        pinned=(pinned.id, f"{pinned.how} by {pinned.who} at {pinned.when}") if pinned else None,
         refused_at=ups[-1].since if is_refused else "",
         skipped={host: str(stamp) for host, stamp in last.skipped.items() if host in cluster.hosts},
         drained=_drained(cluster),
@@ -39,13 +42,13 @@ def observe(cluster: Cluster) -> Deployments:
 def _release(record: releases.Record) -> UnfinishedRelease | None:
     if not (unfinished := record.unfinished):
         return None
-    resume: tuple[str, ...] = ("cluster", "release")
     if unfinished.how == "rollback":
-        resume = ("cluster", "rollback", unfinished.id)
-    elif unfinished.pinned:  # it was built from a source other than the inventory's
-        resume += ("--app-source", unfinished.source)
-    previous = record.current.id if record.current and record.current.id != unfinished.id else ""
-    return UnfinishedRelease(unfinished.id, resume, previous)
+        return UnfinishedRelease(unfinished.id, record.way_to(unfinished))
+    # A pinned release was built from a source other than the inventory's.
+    resume = ("release", "--app-source", unfinished.source) if unfinished.pinned else ("release",)
+    target = record.target
+    back = record.way_to(target) if target and target.name != unfinished.name else ()
+    return UnfinishedRelease(unfinished.id, resume, back)
 
 
 def _up(ups: list[audit.AuditEntry]) -> UnfinishedUp | None:

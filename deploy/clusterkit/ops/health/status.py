@@ -30,6 +30,7 @@ from clusterkit.runtime.monitor.catalogue.deployments import DevSession
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, EditedFiles, FullDisks
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
+    Deployments,
     Paused,
     Queues,
     Reports,
@@ -86,6 +87,8 @@ class Status:
     paused: tuple[pauses.Pause, ...] = ()
     delayed: int | None = None
     """The number of tasks in the broker's delay queues, which all queues share; None if unknown."""
+    pinned: str | None = None
+    """The ID of the release that `up` keeps instead of building the app."""
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -227,6 +230,7 @@ def judge(facts: Facts) -> Status:
         facts.store_master,
         tuple(paused.values()),
         sum(queue.messages for queue in delay_queues) if delays_known else None,
+        pinned[0] if (pinned := observed[Deployments].pinned) else None,
     )
 
 

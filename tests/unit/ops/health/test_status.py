@@ -507,12 +507,12 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
 @pytest.mark.parametrize(
     ("entry", "command"),
     [
-        (releases.new_entry("old", "rollback", ".", {}, pinned=True), "clusterkit cluster rollback old"),
+        (releases.new_entry("old", "rollback", ".", {}, pinned=True), "clusterkit rollback old --code-only"),
         (
             releases.new_entry("fix", "release", "fix", {}, pinned=True),
-            "clusterkit cluster release --app-source fix",
+            "clusterkit release --app-source fix",
         ),
-        (releases.new_entry("one", "release", ".", {}), "clusterkit cluster release"),
+        (releases.new_entry("one", "release", ".", {}), "clusterkit release"),
     ],
     ids=["a rollback", "another source", "the same release again"],
 )
@@ -614,8 +614,8 @@ def test_reports_unfinished_release_unless_it_is_in_progress(
     record.start(releases.new_entry("two", "release", ".", {}))
     (problem,) = collect().problems
     assert problem == (
-        "release two did not reach all worker hosts: run `clusterkit cluster release` to finish it,"
-        " or `clusterkit cluster rollback one` to roll back"
+        "release two did not reach all worker hosts: run `clusterkit release` to finish it,"
+        " or `clusterkit rollback one` to roll back"
     )
     monkeypatch.setattr(
         lock, "holder", lambda _: audit.AuditEntry("now", "alice@control", 1, "cluster release")
@@ -833,3 +833,13 @@ def test_does_not_advise_restarting_the_workers_of_a_dead_host(state: str) -> No
     assert "cluster restart" not in problem
     other = collect(control, services=[ServiceStatus("h2", "host", state, 0, 0)])
     assert any("cluster restart" in problem for problem in other.problems)
+
+
+def test_shows_a_pinned_release_as_a_remark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = replace(releases.new_entry("fix", "release", "elsewhere", {}, pinned=True), complete=True)
+    monkeypatch.setattr(
+        releases.Record, "load", lambda _: releases.Record(tmp_path / "releases.json", [entry])
+    )
+    found = collect().to_json()
+    assert (found["healthy"], found["pinned"]) == (True, "fix")
+    assert [finding["id"] for finding in found["findings"]] == ["release-pinned"]

@@ -14,6 +14,7 @@ from clusterkit.ops.health.models import Drift, Hosts
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore, secrets
+from clusterkit.ops.state.records import configurations
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.catalogue import Finding, Severity
 
@@ -51,7 +52,7 @@ def collect(
         ) from error
     return replace(
         collected,
-        cluster=loader.load(str(cluster.directory), cluster.root),
+        cluster=configurations.as_deployed(loader.load(str(cluster.directory), cluster.root)),
         expected_access=topology.definitions(cluster, secrets.of(cluster)),
         observed=(*collected.observed, jobs.short_histories(cluster)),
         backed_up=audit.last_backup(cluster),

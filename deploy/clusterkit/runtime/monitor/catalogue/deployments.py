@@ -59,8 +59,8 @@ def release_unfinished(facts: Facts) -> Iterator[Finding]:
     setup, deployments = facts.setup, facts[Deployments]
     if (release := deployments.release) and not deployments.is_locked:
         after = " to finish it"
-        if release.previous:
-            after += f", or `{setup.run('cluster rollback', release.previous)}` to roll back"
+        if release.back:
+            after += f", or `{setup.run('', *release.back)}` to roll back"
         remedy = setup.run("", *release.resume).worded("run", after)
         yield Finding(f"release {release.id} did not reach all worker hosts", remedy, release.id, affects=ALL)
 
@@ -137,6 +137,15 @@ def host_skipped(facts: Facts) -> Iterator[Finding]:
         )
         remedy = facts.setup.up.worded("once SSH can reach it, run")
         yield Finding(f"host {host} missed a deployment {stamp}, and {effect}", remedy, host)
+
+
+@entry(Area.DEPLOYMENT, Manual, severity=Severity.REMARK)
+def release_pinned(facts: Facts) -> Iterator[Finding]:
+    """Deployments keep a release, because it came from a rollback or from another source."""
+    if pinned := facts[Deployments].pinned:
+        release, how = pinned
+        advice = f"to deploy the inventory's app, run `{facts.setup.run('release')}`, or add --unpin to `up`"
+        yield Finding(f"`up` keeps release {release} ({how})", Manual(advice), release)
 
 
 @dataclass(frozen=True)

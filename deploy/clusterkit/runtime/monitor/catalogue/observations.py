@@ -174,8 +174,8 @@ class UnfinishedRelease:
 
     id: str
     resume: tuple[str, ...]
-    previous: str
-    """The last complete release, unless that is the same."""
+    back: tuple[str, ...] = ()
+    """The same for the way back, if there is one."""
 
 
 @dataclass(frozen=True)
@@ -195,6 +195,10 @@ class Deployments:
     """Whether a command is running, which may yet finish what is unfinished."""
     release: UnfinishedRelease | None = None
     up: UnfinishedUp | None = None
+    rollback: tuple[str, ...] = ()
+    """The subcommand and its arguments that return to the release before the current one, if any."""
+    pinned: tuple[str, str] | None = None
+    """The ID of the release that `up` keeps instead of building the app, and how it was deployed."""
     refused_at: str = ""
     """When the app was refused, if no release has ever been deployed."""
     skipped: dict[str, str] = field(default_factory=dict)

@@ -215,8 +215,9 @@ def _of_stalls(facts: Facts, *, is_certain: bool) -> Iterator[Finding]:
     no slot, so it causes no standstill.
     """
     reports, paused, setup = facts[Reports].by_node.values(), facts[Paused].queues, facts.setup
+    rollback = setup.run("", *(facts.get(Deployments) or Deployments()).rollback or ("rollback",))
     advice = Manual(
-        f"check `{setup.run('cluster logs')}`. If a new release hangs, run `{setup.run('cluster rollback')}`;"
+        f"check `{setup.run('cluster logs')}`. If a new release hangs, run `{rollback}`;"
         " if the tasks are just slow, set their `clusterkit_stalled_after`"
     )
     for name, queue in facts[Queues].by_name.items():
