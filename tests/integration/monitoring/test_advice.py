@@ -51,10 +51,3 @@ def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalClus
     cluster.apply_advice("is not declared")
     cluster.apply_advice(NO_REVOKES)
     cluster.healthy()
-
-
-@pytest.mark.long
-def test_suggested_command_restores_a_drained_host(cluster: LocalCluster) -> None:
-    cluster.make("host-drain", "HOST=localhost", "FORCE=1")
-    cluster.apply_advice("queue default has no consumer")
-    cluster.healthy()

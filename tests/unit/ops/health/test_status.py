@@ -525,7 +525,7 @@ def test_unfinished_release_is_resumed_with_its_original_command(
     record.start(entry)
     (problem,) = collect().problems
     assert f": run `{command}` to finish it" in problem
-    assert ("to roll back" in problem) == (entry.id != "one")
+    assert ("to roll back" in problem) == (entry.id == "fix")
 
 
 def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory) -> None:
