@@ -169,7 +169,6 @@ def test_every_page_has_the_banner_for_a_viewer_too(
         "",
         "workers",
         "worker/default.y@localhost",
-        "worker/gone",
         "tasks",
         "task/any",
         "queues",
@@ -178,7 +177,7 @@ def test_every_page_has_the_banner_for_a_viewer_too(
     with browser.viewer(cluster) as viewer:
         for path in paths:
             for response in (viewer.get(path), http_get(f"{login[0]}/{path}", login[1:])):
-                assert response.text.count("<li>no scheduler is active") == 1, response.url
+                assert response.text.count("<strong>No scheduler is active") == 1, response.url
         assert 'data-tasks="/tasks?"' in viewer.get("").text
 
 
@@ -191,4 +190,4 @@ def test_marks_a_rollback_and_a_release_whose_start_was_missed(page: Page, clust
     happened = page.get_by_label("What happened")
     eventually(lambda: page.goto("/") and "Rollback" in str(happened.text_content()), what="a mark", every=1)
     assert "good started again." in str(happened.text_content())
-    assert "missed was already running." in str(happened.text_content())
+    assert "missed was first seen running." in str(happened.text_content())

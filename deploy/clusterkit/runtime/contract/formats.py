@@ -52,6 +52,8 @@ HISTORY: Final = Format("history", 2)
 EVENTS: Final = Format("events", 1)
 #: What waits in the broker and the result store: messages, results, chords, pauses and schedule entries.
 CONTRACT: Final = Format("contract", contract.VERSION)
+#: When each problem began and ended, as one monitor saw it.
+INCIDENTS: Final = Format("incidents", 1)
 CLUSTER_FILE: Final = Format("cluster file", 1)
 #: The files in `.cluster/NAME`. Their copy on the hosts names the release that wrote it (`Snapshot.kit`).
 STATE: Final = Format("state", 1)

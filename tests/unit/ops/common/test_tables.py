@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.monitor.queues.overview import NUMBERS, SHORT_HEADINGS
+from clusterkit.runtime.monitor.queue_overview import NUMBERS, SHORT_HEADINGS
 
 if TYPE_CHECKING:
     from rich.table import Table

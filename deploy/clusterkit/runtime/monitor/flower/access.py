@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tornado import web
 
-from clusterkit.runtime.contract.logins import PROXY_HEADER
+from clusterkit.runtime.contract.logins import PROXY, PROXY_HEADER
 from clusterkit.runtime.monitor.flower import api
 from clusterkit.runtime.monitor.flower.page import Page
 
@@ -36,6 +36,9 @@ logger = logging.getLogger(__name__)
 _READS: Final = ("GET", "HEAD")
 #: Flower serves these without a login. On hosts, nginx does not forward them.
 _PUBLIC: Final = ("/healthcheck", "/metrics")
+#: A browser keeps a password until it has used another. `kit.js` uses this login here, and it opens nothing.
+_SIGN_OUT, _NOBODY = "/sign-out", "signed-out"
+_PROXY_SIGN_OUT: Final = "/oauth2/sign_out"
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,9 @@ class Person:
 
     who: str
     may_act: bool
+    name: str = ""
+    sign_out: str = _SIGN_OUT
+    """The URL that ends the login."""
 
 
 class _Gate(web.RequestHandler):
@@ -78,6 +84,8 @@ class _Gate(web.RequestHandler):
             user, _, password = base64.b64decode(encoded if scheme == "Basic" else "").decode().partition(":")
         except ValueError:
             user = password = ""
+        if self.request.path == _SIGN_OUT and user == _NOBODY:
+            raise web.Finish("Signed out")
         name = self.gate_logins.identify(user, password, headers.get(PROXY_HEADER, ""))
         if name is None:
             self.set_status(HTTPStatus.UNAUTHORIZED)
@@ -89,7 +97,8 @@ class _Gate(web.RequestHandler):
         if name not in self.gate_logins.roles:
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "The inventory's `logins` do not list %r", name)
         may_act = self.gate_logins.roles[name] == "administrator"
-        return Person(f"{name} via Flower on {socket.gethostname()}", may_act)
+        sign_out = _PROXY_SIGN_OUT if user == PROXY else _SIGN_OUT
+        return Person(f"{name} via Flower on {socket.gethostname()}", may_act, name, sign_out)
 
     def on_finish(self) -> None:
         super().on_finish()

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 import time
 from datetime import UTC, datetime
 from html import escape
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues.dead_message import readable
+from clusterkit.runtime.remedies import Run
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.monitor.catalogue import Finding
 
 #: Closes the `.kit-message` around it. With `data-message="KEY"`, that message stays closed in this tab.
 CLOSE_BUTTON: Final = '<button type="button" class="btn-close" aria-label="Close this message"></button>'
@@ -38,6 +43,22 @@ def release(name: str, url: str, commit: str) -> str:
             f' <span class="kit-subject" title="Commit {escape(readable(commit))}">{escape(subject)}</span>'
         )
     return link
+
+
+def sentence(text: str) -> str:
+    """Return the text of a finding with a capital and a full stop. The template must escape it."""
+    return readable(f"{text[:1].upper()}{text[1:].removesuffix('.')}.")
+
+
+def advice(finding: Finding) -> str:
+    """Return the remedy of ``finding``, with its commands as code."""
+    unknown = "the cause is unknown; " if finding.entry.is_symptom else ""
+    remedy = (
+        finding.remedy.worded()
+        if isinstance(finding.remedy, Run) and not finding.remedy.before
+        else finding.remedy
+    )
+    return re.sub("`([^`]+)`", r"<code>\1</code>", escape(sentence(f"{unknown}{remedy}")))
 
 
 def _parse(moment: float | str | None) -> datetime | None:

@@ -11,19 +11,21 @@ from typing import Any, Final
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.monitor.catalogue import Severity
 from clusterkit.runtime.monitor.durations import duration, run_time
+from clusterkit.runtime.monitor.flower import timeline
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
+from clusterkit.runtime.monitor.flower.site import WATCH_INTERVAL
 from clusterkit.runtime.monitor.flower.workers import read_nodes
 from clusterkit.runtime.monitor.history import summary
-from clusterkit.runtime.monitor.history.queries import HistoryError
+from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.history.schema import HOUR
-from clusterkit.runtime.monitor.queues import health
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
 _REUSE: Final = 30
-#: A sentence -> the filters of its tasks.
-_Remarks = dict[str, dict[str, str | int]]
+#: The most failed tasks that are counted.
+_MOST_COUNTED: Final = 10_000
 
 
 class _Past(summary.Summary):
@@ -47,52 +49,40 @@ class HomePage(Page):
         if period and period not in summary.PERIODS:
             raise BadInputError(f"unknown period {period!r}", next_step="choose hour, day or week")
         chosen = {key: self.get_query_argument(key, "") for key in ("name", "queue")}
-        counts, remarks = await asyncio.to_thread(self._present)
         nodes = await read_nodes(self)
-        online = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
-        # The banner names a killed node only when its last report has expired.
-        remarks |= {
-            f"worker node {node['name']} sends no heartbeat": {"worker": node["worker"]}
-            for node in nodes
-            if node["state"] == "No heartbeat"
+        values = await asyncio.to_thread(self._present) | {
+            "online": f"{sum(node['state'] in {'Online', 'Reporting'} for node in nodes)} of {len(nodes)}",
+            "remarks": [
+                finding.what for finding in self.findings if finding.severity is not Severity.PROBLEM
+            ],
+            "chosen": chosen,
+            "queues": [*self.site.file.queues],
         }
-        values: dict[str, object] = {"counts": counts, "remarks": remarks, "online": online}
         try:
-            past = await asyncio.to_thread(_past, period, **chosen)
+            values |= await asyncio.to_thread(_past, period, **chosen)
         except HistoryError as error:
-            values |= {"charts": None, "events": []}
-            remarks[str(error)] = {}
-        else:
-            values |= past
-            for event in past["events"]:
-                if event["kind"] == "burst" and event["is_current"]:
-                    name = event["name"]
-                    remarks[f"task {name} is failing now"] = {
-                        "name": name,
-                        "failed_since": int(event["time"]),
-                    }
-        return values | {"chosen": chosen, "queues": [*self.site.file.queues]}
+            since = time.time() - summary.PERIODS[period or "day"][0]
+            values |= {"charts": None, "events": [], "since": since, "history_error": str(error)}
+        events = [*values["events"], *await asyncio.to_thread(self._events, values["since"])]
+        return values | {"events": sorted(events, key=lambda event: event["time"], reverse=True)}
 
-    def _present(self) -> tuple[dict[str, int], _Remarks]:
-        counts: dict[str, int] = {}
-        remarks: _Remarks = {}
+    def _present(self) -> dict[str, Any]:
+        counts: dict[str, int | None] = {}
+        queues: list[dict[str, Any]] = []
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
             overview = self.site.cached(self.site.queues)
-            queues = overview["queues"]
-            if overview["delayed"] is not None:
-                counts["delayed"] = overview["delayed"]
+            queues, counts["delayed"] = overview["queues"], overview["delayed"]
             if all(queue["ready"] is not None for queue in queues):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
-            remarks |= {
-                f"queue {queue['name']} is paused: {queue['paused']['reason']}": {"queue": queue["name"]}
-                for queue in queues
-                if queue["paused"]
-            }
-            retries = health.of_retries(self.site.cached(self.site.reports).values())
-            remarks |= {problem.what: {"state": "RETRY"} for problem in retries}
-        if self.site.recorder and (remark := self.site.recorder.period.remark):
-            remarks[f"{remark}; to keep more, raise history_max_mib"] = {}
-        return counts, remarks
+        with contextlib.suppress(HistoryError):  # it is shown in place of the charts
+            counts["failed"] = HISTORY.count(Filter(state="FAILURE"), _MOST_COUNTED)
+        return {"counts": counts, "queue_rows": queues}
+
+    def _events(self, since: float) -> list[timeline.Event]:
+        events = [*timeline.of_incidents(self.site.incidents.since(since))]
+        with contextlib.suppress(RedisError):  # the banner reports it
+            events += timeline.of_repairs(self.site.cached(self.site.journal.recent), since)
+        return events
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the functions that format durations."""
@@ -100,7 +90,15 @@ class HomePage(Page):
             "periods": summary.PERIODS,
             "duration": duration,
             "seconds": run_time,
+            "lasted": _lasted,
+            "most_counted": _MOST_COUNTED,
         }
+
+
+def _lasted(seconds: float) -> str:
+    return (
+        f"Lasted about {duration(round(seconds))}." if seconds >= WATCH_INTERVAL else "Lasted a few seconds."
+    )
 
 
 def _past(period: str, name: str, queue: str) -> _Past:

@@ -14,10 +14,16 @@ from tornado import web
 
 from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor.catalogue import activity
+from clusterkit.runtime.monitor.catalogue.model import Area
 from clusterkit.runtime.monitor.flower import elements
+from clusterkit.runtime.monitor.flower.site import problems_of
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from clusterkit.runtime.monitor.catalogue import Finding
     from clusterkit.runtime.monitor.flower.site import Site
 
 #: Makes browsers load the style sheet and the script again after an upgrade.
@@ -34,8 +40,8 @@ class Page(BaseHandler):
     """Whether only administrators may open the page. A viewer can never post a form: see `access`."""
     is_live: ClassVar[bool] = False
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
-    problems: list[str] | None = None
-    """What the banner lists; None if that is unknown."""
+    findings: Sequence[Finding] = ()
+    """The catalogue's findings, of which the banner lists the problems."""
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
@@ -50,6 +56,7 @@ class Page(BaseHandler):
     def initialize(self, site: Site) -> None:
         """Store the connections."""
         self.site = site
+        site.events = self.application.events.state
         self._commits: dict[str, str] = {}
         self.set_header("Cache-Control", "no-store")
 
@@ -73,6 +80,17 @@ class Page(BaseHandler):
         query = {name: value for name, value in filters.items() if value}
         return f"{self.reverse_url('tasks')}?{urlencode(query, errors='replace')}"
 
+    async def diagnose(self) -> None:
+        """Set `findings`."""
+        self.findings = await asyncio.to_thread(self.site.cached, self.site.findings)
+
+    def link_of(self, finding: Finding) -> str:
+        """Return the URL of the tasks that ``finding`` is about, or ""."""
+        if finding.entry is activity.task_failing:
+            return self.tasks_url(name=finding.subject, state="failed")
+        is_of_queue = finding.entry.area is Area.QUEUES and finding.subject in self.site.file.queues
+        return self.tasks_url(queue=finding.subject) if is_of_queue else ""
+
     def _release_link(self, name: str, url: str = "") -> str:
         return elements.release(name, url or self.tasks_url(release=name), self._commits.get(name, ""))
 
@@ -89,6 +107,8 @@ class Page(BaseHandler):
             "when": elements.when,
             "exact": elements.exact,
             "release_link": self._release_link,
+            "sentence": elements.sentence,
+            "advice": elements.advice,
             "close_button": elements.CLOSE_BUTTON,
             "now": time.time(),
             "is_live": self.is_live,
@@ -111,7 +131,6 @@ class Page(BaseHandler):
         self._show(values, "")
 
     def _show(self, values: dict[str, Any], error: str) -> None:
-        self.problems = values.get("problems")
         if "unavailable" in values:
             self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
         template = "page.html" if "unavailable" in values else f"{self.name}.html"
@@ -120,7 +139,8 @@ class Page(BaseHandler):
     async def _values(self, *path: str) -> dict[str, Any]:
         values: dict[str, Any] = {}
         try:
-            values["problems"] = await asyncio.to_thread(self.site.cached, self.site.problems)
+            await self.diagnose()
+            values["problems"] = problems_of(self.findings)
             self._commits = await asyncio.to_thread(self.site.cached, self.site.commits)
             return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:

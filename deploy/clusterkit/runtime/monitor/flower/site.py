@@ -12,27 +12,29 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import counters, hangs
+from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.store_keys import COMMITS, WRITE_TEST
+from clusterkit.runtime.contract.store_keys import COMMITS
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.monitor import receivers
-from clusterkit.runtime.monitor.exporter import Broker, Certificates
-from clusterkit.runtime.monitor.flower import journal
+from clusterkit.runtime.monitor import observe, queue_overview, receivers
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, Severity, diagnose
+from clusterkit.runtime.monitor.catalogue.activity import Bursts, Heartbeats, Pauses
+from clusterkit.runtime.monitor.catalogue.model import flatten
+from clusterkit.runtime.monitor.catalogue.observations import Unreachable
+from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck, FailedChecks, ShortHistories
+from clusterkit.runtime.monitor.exporter import Broker
+from clusterkit.runtime.monitor.flower import incidents, journal
 from clusterkit.runtime.monitor.flower.api import HISTORY
+from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
-from clusterkit.runtime.monitor.metrics import Metrics
-from clusterkit.runtime.monitor.queues import health, overview
-from clusterkit.runtime.monitor.queues.statistics import Node, Queue
-from clusterkit.runtime.monitor.quorum_members import members_down
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
-from clusterkit.runtime.util.host_capacity import is_full
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Sequence
+
+    from celery.events.state import State
 
     from clusterkit.runtime.monitor.history.recorder import Recorder
 
@@ -41,6 +43,8 @@ logger = logging.getLogger(__name__)
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
+#: Seconds between diagnoses while no page is open.
+WATCH_INTERVAL: Final = 10
 #: The number of recent releases whose commits the pages show.
 _RELEASES: Final = 200
 _T = TypeVar("_T")
@@ -55,8 +59,10 @@ class Site:
         self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
-        self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self.journal = journal.Journal(self.admin_store, Path(journal.FILE))
+        self.incidents = incidents.Incidents(Path(incidents.FILE))
+        #: Flower's view of the events. Only a request can reach it, so a page sets it.
+        self.events: State | None = None
         self.recorder: Recorder | None = None
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
@@ -81,65 +87,44 @@ class Site:
         with self._lock:
             self._answers.pop(read, None)
 
-    def problems(self) -> list[str]:
-        """Return the problems that show in the broker and the result store. No worker is asked."""
-        problems: list[str] = []
-        for server, read in (("result store", self._of_store), ("broker", self._of_broker)):
+    def watch(self) -> None:
+        """Diagnose the cluster in the background, so that an incident is recorded while nobody looks."""
+        threading.Thread(target=self._keep_watching, name="watch", daemon=True).start()
+
+    def _keep_watching(self) -> None:
+        while True:
+            time.sleep(WATCH_INTERVAL)
             try:
-                problems += read()
-            except (RedisError, ClusterkitError, *ERRORS):
-                problems.append(f"the {server} does not answer")
-        if self.recorder and (problem := self.recorder.problem()):
-            problems.append(problem)
+                self.incidents.note(self.cached(self.findings), time.time())
+            except Exception:  # the next attempt may succeed
+                logger.exception("cannot diagnose the cluster")
+
+    def findings(self) -> list[Finding]:
+        """Return what the catalogue finds in the servers and the history. No worker is asked."""
+        facts = observe.of_cluster(self.broker, self.store, self.file.queues, writer=self.admin_store)
+        facts += [self.cached(self.heartbeats), _bursts()]
+        if "results" not in Facts(*facts)[Unreachable].errors:  # or this would wait for a second timeout
+            with contextlib.suppress(RedisError):
+                facts.append(Pauses(tuple(pauses.read(self.store, self.file.queues).values())))
+        if self.recorder:
+            facts.append(ShortHistories({"": self.recorder.period.remark}))
+            if problem := self.recorder.problem():
+                facts.append(FailedChecks((FailedCheck("", "flower", "history", problem),)))
         if port := os.environ.get(receivers.PORT_VARIABLE):
-            problems += receivers.on_this_host(port, _TIMEOUT)
-        return problems
+            facts.append(receivers.observe(port, _TIMEOUT))
+        return diagnose(Facts(*facts))
 
-    def _of_broker(self) -> Iterator[str]:
-        nodes = [Node.from_api(node) for node in self.broker.nodes()]
-        yield from (problem.what for node in nodes for problem in health.of_broker(node))
-        running = [node.name for node in nodes if node.running]
-        listed = self.broker.queues()
-        missing = health.missing_replicas(map(Queue.from_api, listed), self.file.queues, running)
-        yield from (health.of_missing_replicas(node, queues) for node, queues in missing.items())
-        down = members_down(listed, running, self.broker.query, self.file.vhost)
-        yield from (health.of_replicas(node, queues) for node, queues in down.items())
-        with contextlib.suppress(RedisError):  # `_of_store` reports that
-            yield from self.cached(self.queues)["problems"]
+    def heartbeats(self) -> Heartbeats:
+        """Return the signs of life of the worker processes."""
+        workers = dict(self.events.workers.items()) if self.events else {}
+        heard = {name: worker.alive for name, worker in workers.items()}
+        with contextlib.suppress(RedisError):  # the banner reports it
+            return Heartbeats(heard, frozenset(queue_overview.overdue(self.store, self.cached(self.reports))))
+        return Heartbeats(heard)
 
-    def _of_store(self) -> Iterator[str]:
-        """Yield the stopped services. The status asks their hosts instead, which Flower cannot do."""
-        expected = counters.expected(self.store)
-        try:
-            self.admin_store.set(WRITE_TEST, "", px=1)
-        except RedisError as error:
-            yield f"the result store rejects writes, so tasks cannot finish: {error}"
-        for name, labels, (value, *_) in self._metrics.of_store({}):
-            if name == "clusterkit_node_consuming" and not value:
-                yield f"worker node {labels[0]} is down, or does not consume all of its queues"
-            elif name == "clusterkit_store_replicas_missing" and value:
-                yield "a replica of the result store is down or not in sync"
-            elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
-                yield "no scheduler is active"
-        yield from (problem.what for problem in health.of_schedule(self.store))
-        yield from (problem.what for problem in health.of_chords(self.store))
-        yield from self._of_nodes()
-
-    def _of_nodes(self) -> Iterator[str]:
-        hosts = {
-            name.partition("@")[2]: report
-            for name, report in self.cached(self.reports).items()
-            if not report.final
-        }
-        for host, report in hosts.items():
-            if report.host and is_full(
-                int(report.host["disk_free_bytes"]), int(report.host["disk_size_bytes"])
-            ):
-                yield f"the disk of {host} is full"
-            if abs(report.clock_ahead or 0) > counters.CLOCK_TOLERANCE:
-                yield f"the clock of {host} differs from the result store's by {report.clock_ahead:+.0f} s"
-        for node in hangs.killed_repeatedly(hangs.read(self.store)):
-            yield f"the watchdog keeps killing worker node {logical(node)}"
+    def problems(self) -> list[str]:
+        """Return `problems_of` the `findings`."""
+        return problems_of(self.findings())
 
     def expected_nodes(self) -> list[str]:
         """Return the names of the worker nodes that the last deployment started."""
@@ -175,8 +160,8 @@ class Site:
         return counters.read(self.store)
 
     def queues(self) -> dict[str, Any]:
-        """Return `overview.read` of the cluster's queues."""
-        return overview.read(self._get, self.store, self.file.queues, self.file.vhost)
+        """Return `queue_overview.read` of the cluster's queues."""
+        return queue_overview.read(self._get, self.store, self.file.queues, self.file.vhost)
 
     def _get(self, path: str) -> Any:
         if not isinstance(items := self.broker.query(path), list):
@@ -184,3 +169,17 @@ class Site:
                 "RabbitMQ's HTTP API does not answer", next_step="check clusterkit cluster status"
             )
         return items
+
+
+def problems_of(findings: Sequence[Finding]) -> list[str]:
+    """Return the sentences of the problems among ``findings``, each cause before its symptoms."""
+    return [finding.what for finding in flatten(findings) if finding.severity is Severity.PROBLEM]
+
+
+def _bursts() -> Bursts | None:
+    now = time.time()
+    try:
+        bursts = summary.current_bursts(HISTORY, now)
+    except HistoryError:  # the Overview shows the error
+        return None
+    return Bursts({burst["name"]: (burst["failed"], max(round(now - burst["time"]), 1)) for burst in bursts})

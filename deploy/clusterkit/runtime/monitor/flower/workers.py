@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 from flower.views.workers import WorkersView
 from redis.exceptions import RedisError
+from tornado import web
 
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin.probe import PROBE
@@ -17,14 +19,23 @@ from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
+from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from clusterkit.runtime.contract.counters import Report
+    from clusterkit.runtime.monitor.catalogue.activity import Heartbeats
 
 #: The states of a worker process, best first, and their colours.
-STATES: Final = {"Online": "green", "Not consuming": "yellow", "No heartbeat": "red", "Offline": "red"}
+STATES: Final = {
+    "Online": "green",
+    "Reporting": "blue",
+    "Not consuming": "yellow",
+    "No heartbeat": "red",
+    "Offline": "red",
+}
+_SILENT: Final = ("No heartbeat", "Offline")
 #: The most running tasks that are listed for one process.
 _LISTED: Final = 50
 _OUTCOMES: Final = ("succeeded", "failed", "retried")
@@ -55,10 +66,21 @@ class WorkerPage(Page):
         """Return the node's `processes`, each with its running `tasks`. No worker is asked."""
         name = logical(path[0])
         node = next((node for node in await read_nodes(self) if node["name"] == name), None)
+        if not node and not await asyncio.to_thread(_has_run_tasks, path[0]):
+            raise web.HTTPError(HTTPStatus.NOT_FOUND, "No worker node %s is known", readable(name))
         processes = [node, *node.pop("others")] if node else [{"state": "Offline"}]
         for process in processes:
             process.update(await asyncio.to_thread(_running, process.setdefault("worker", path[0])))
+            process["is_silent"] = process["state"] in _SILENT
         return {"node": name, "processes": processes}
+
+
+def _has_run_tasks(worker: str) -> bool:
+    """Return whether the history knows ``worker``, as it does an external replica that has stopped."""
+    try:
+        return bool(HISTORY.count(Filter(node=worker), 1))
+    except HistoryError:  # the page shows the error
+        return True
 
 
 def _running(worker: str) -> dict[str, Any]:
@@ -82,7 +104,7 @@ def _running(worker: str) -> dict[str, Any]:
 async def read_nodes(page: Page) -> list[dict[str, Any]]:
     """Return the cluster's `nodes`. While the result store is down, only heartbeats are known."""
     site = page.site
-    heartbeats = {name: worker.alive for name, worker in page.application.events.state.workers.items()}
+    heartbeats = await asyncio.to_thread(site.cached, site.heartbeats)
     with contextlib.suppress(RedisError):  # the banner reports it
         reports = await asyncio.to_thread(site.cached, site.reports)
         return nodes(await asyncio.to_thread(site.cached, site.expected_nodes), reports, heartbeats)
@@ -90,23 +112,25 @@ async def read_nodes(page: Page) -> list[dict[str, Any]]:
 
 
 def nodes(
-    expected: Iterable[str], reports: Mapping[str, Report], heartbeats: Mapping[str, bool]
+    expected: Iterable[str], reports: Mapping[str, Report], heartbeats: Heartbeats
 ) -> list[dict[str, Any]]:
     """Return a row for each node that is ``expected`` or runs, under its name in the inventory.
 
-    ``heartbeats`` says which Celery node names Flower hears from. During a release, a node has several
-    processes: the row describes the one in the best state, and lists the ``others``.
+    During a release, a node has several processes: the row describes the one in the best state, and lists
+    the ``others``.
     """
     live = {name: report for name, report in reports.items() if not report.final}
     by_node: dict[str, list[dict[str, Any]]] = defaultdict(list)
-    for worker in sorted({*live, *(name for name, is_alive in heartbeats.items() if is_alive)}):
+    for worker in sorted({*live, *(name for name, is_alive in heartbeats.heard.items() if is_alive)}):
         report = live.get(worker)
-        state = "Online"
-        if not heartbeats.get(worker, True):
-            state = "No heartbeat"
+        process = {"worker": worker, "state": "Online", **_details(report)}
+        if report and heartbeats.is_silent(worker, report):
+            process |= {"state": "No heartbeat", "running": ""}
         elif report and not report.queues:
-            state = "Not consuming"
-        by_node[logical(worker)].append({"worker": worker, "state": state, **_details(report)})
+            process["state"] = "Not consuming"
+        elif not heartbeats.heard.get(worker):
+            process["state"] = "Reporting"
+        by_node[logical(worker)].append(process)
     rows = []
     for name in sorted({*expected, *by_node}):
         processes = sorted(by_node[name], key=lambda process: [*STATES].index(process["state"]))

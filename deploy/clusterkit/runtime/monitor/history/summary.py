@@ -24,6 +24,8 @@ _TOLERATED: Final = 0.1
 _MIN_EXCESS: Final = 4
 #: Seconds without such failures that end a burst.
 _CALM: Final = 15 * MINUTE
+#: Seconds after its latest failure for which a burst counts as going on.
+_CURRENT: Final = 30
 
 
 class Charts(TypedDict):
@@ -145,6 +147,14 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
     }
 
 
+def current_bursts(history: History, now: float) -> list[Burst]:
+    """Return the bursts that are going on, in any queue. Raise `HistoryError` as `read` does."""
+    since = int(now - _CURRENT)
+    failing = _ranked(history.by_name(since, now), lambda totals: totals.failed)
+    bursts = (burst for name in failing for burst in _bursts_of(history, name, "", since, now))
+    return [burst for burst in bursts if burst["is_current"]]
+
+
 def _ranked(tasks: Mapping[str, Totals], measure: Callable[[Totals], float]) -> dict[str, Totals]:
     named = [(name, totals) for name, totals in tasks.items() if name and measure(totals)]
     return dict(sorted(named, key=lambda task: measure(task[1]), reverse=True)[:_RANKED])
@@ -195,13 +205,14 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
         start, end = burst.first_point
         failures = Filter(name=name, queue=queue, state="FAILURE", since=start, until=end)
         began, ran_on = history.first_failure(start, end, name, queue)
+        last = history.last_failure(*burst.last_point, name, queue)
         # The latest release may be a withdrawn canary, so prefer the one that ran the task.
         earlier = [mark for mark in releases if mark.time <= began and ran_on in {"", mark.name}]
         yield {
             "kind": "burst",
             "time": began,
-            "is_current": until > now - MINUTE,
-            "last": history.last_failure(*burst.last_point, name, queue),
+            "is_current": last > now - _CURRENT,
+            "last": last,
             "until": until,
             "name": name,
             "failed": burst.failed,

@@ -132,3 +132,10 @@ def test_a_first_heartbeat_is_no_start_and_a_rollback_no_release(tmp_path: Path)
 def test_does_not_suspect_a_rollback_in_the_first_minute_of_a_burst(tmp_path: Path) -> None:
     history = record(tmp_path / "file", ended([110] * 5, error="down") + released("fix", 70))
     assert [burst["around"] for burst in bursts(history, "hour")] == [[]]
+
+
+def test_a_task_is_failing_only_for_30_seconds_after_its_last_failure(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", ended(range(60, 50, -1), error="down"))
+    (burst,) = summary.current_bursts(history, NOW - 30)
+    assert burst["failed"] == 10
+    assert summary.current_bursts(history, NOW - 15) == []

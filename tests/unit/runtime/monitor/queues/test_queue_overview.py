@@ -17,8 +17,9 @@ from clusterkit.runtime.contract.store_keys import HANGS
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor import queue_overview as overview
 from clusterkit.runtime.monitor.flower.site import Site
-from clusterkit.runtime.monitor.queues import overview, pausing
+from clusterkit.runtime.monitor.queues import pausing
 from tests.support.servers.resultstore import Store, running
 
 
@@ -160,7 +161,7 @@ def test_the_banner_reports_a_full_store(site: Site, store: Store) -> None:
         limit: Any = admin.config_get("maxmemory")
         admin.config_set("maxmemory", 1)
         try:
-            assert site.problems()[0].startswith("the result store rejects writes")
+            assert "the result store rejects writes" in str(site.problems())
         finally:
             admin.config_set("maxmemory", limit["maxmemory"])
 
@@ -174,8 +175,39 @@ def test_the_banner_reports_a_nodes_disk_clock_and_repeated_kills(site: Site, st
             hangs.write(admin, hangs.KILLED, "ill.b@h9", (), seconds)
         problems = site.problems()
         admin.delete(HANGS, f"{counters.PREFIX}ill.b@h9")
-    assert problems[:3] == [
+    for text in (
         "the disk of h9 is full",
-        "the clock of h9 differs from the result store's by -40 s",
-        "the watchdog keeps killing worker node ill@h9",
-    ]
+        "the clock of h9 is 40 s behind",
+        "killed worker node ill 3 times",
+    ):
+        assert text in str(problems)
+
+
+def test_the_banner_names_the_broker_before_the_nodes_that_need_it(site: Site, store: Store) -> None:
+    with store.admin(store.addresses[0]) as admin:
+        admin.set(counters.EXPECTED, json.dumps({"nodes": {"gone@h1": ["io"]}}))
+        problems = site.problems()
+        admin.delete(counters.EXPECTED)
+    assert problems[0] == "the broker does not answer"
+    assert "gone@h1" in problems[1]
+
+
+def test_a_node_that_has_missed_a_report_runs_nothing(store: Store) -> None:
+    report = counters.Report(
+        "prefork", "r1", 2, 2, ("late",), final=False, tasks={}, occupants={"late": {"resize": 2}}
+    )
+    with store.admin(store.addresses[0]) as admin:
+        counters.write(store_client(store.file("worker"), retry_for=0), "late@h1", report)
+        assert {"running": 2, "occupants": {"resize": 2}}.items() <= row(store, "late").items()
+        admin.expire(f"{counters.PREFIX}late@h1", 35)
+        assert {"running": 0, "occupants": {}}.items() <= row(store, "late").items()
+
+
+def test_a_growing_queue_says_so(store: Store) -> None:
+    samples = [{"timestamp": step, "sample": 50 * step} for step in range(12, -1, -1)]
+    found = row(store, "plain", growth=-1, messages_ready_details={"samples": samples})
+    assert (found["trend"], found["empty_in"], overview.cell(found, "empty_in")) == (
+        "growing",
+        None,
+        "growing",
+    )

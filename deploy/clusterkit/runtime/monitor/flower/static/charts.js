@@ -7,12 +7,12 @@ function seconds(value) {
 }
 // The steps of an axis of seconds. uPlot's own would give "1.67 min".
 const DURATIONS = [1e-5, 1e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400, 604800, 6048000];
-// Each series has a field, a label and a colour. The first is drawn as bars.
+// Each series has a field, a label and a colour. Counts are drawn as bars, and durations as lines.
 const CHARTS = {
   throughput: {format: count, series: [["succeeded", "Succeeded", "success"]]},
   failures: {format: count, series: [["failed", "Failed", "danger"], ["retried", "Retried", "warning"]]},
-  wait: {format: seconds, series: [["wait_median", "Median", "success"], ["wait_p95", "95th percentile", "text-muted"]]},
-  run: {format: seconds, series: [["run_median", "Median", "success"], ["run_p95", "95th percentile", "text-muted"]]},
+  wait: {format: seconds, series: [["wait_median", "Median", "success"], ["wait_p95", "95th percentile", "warning"]]},
+  run: {format: seconds, series: [["run_median", "Median", "success"], ["run_p95", "95th percentile", "warning"]]},
   backlog: {format: count, series: [["backlog", "Waiting", "warning"]]},
 };
 const plots = {};
@@ -67,6 +67,9 @@ function listTasks(name, event) {
   location.href = `${document.getElementById("charts").dataset.tasks}&${filters}`;
 }
 
+// Without a cursor, the legend has no values, and only explains the colours.
+const showLegend = (plot) => plot.root.querySelector(".u-legend").classList.toggle("kit-idle", plot.legend.idx == null);
+
 function create(name, {format, series}) {
   const axis = {stroke: () => colour("text-muted"), grid: {stroke: "#8882", width: 1}, ticks: {show: false}};
   const period = (middle) => `${day(middle)} ${clock(middle - data.step / 2)}–${clock(middle + data.step / 2)} ${timeZone() ?? "local"}`;
@@ -90,13 +93,15 @@ function create(name, {format, series}) {
         label,
         stroke: () => colour(tone),
         value: (_, value) => value == null ? "–" : format(value),
-        points: {show: index > 0, size: 3, fill: () => colour(tone), filter: (plot) => [...data.time.keys()].filter((at) => index && plot.data[2][at])},
-        ...(index ? {} : {paths: uPlot.paths.bars({size: [0.8]}), width: 0, fill: () => colour(tone)}),
+        ...(format === count && !index
+          ? {paths: uPlot.paths.bars({size: [0.8]}), width: 0, fill: () => colour(tone), points: {show: false}}
+          : {width: 2, points: {show: true, size: 4, fill: () => colour(tone), filter: (plot) => [...data.time.keys()].filter((at) => plot.data[index + 1][at])}}),
       })),
     ],
-    hooks: {drawAxes: [drawMarks]},
+    hooks: {drawAxes: [drawMarks], setLegend: [showLegend]},
   });
   plot.over.addEventListener("click", (event) => listTasks(name, event));
+  showLegend(plot);
   return plot;
 }
 

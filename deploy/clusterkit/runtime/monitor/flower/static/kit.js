@@ -102,8 +102,10 @@ async function refresh() {
   const html = await response?.text().catch(() => "");
   clearTimeout(slow);
   const fresh = new DOMParser().parseFromString(html ?? "", "text/html").getElementById("contents");
+  document.getElementById("login")?.classList.toggle("d-none", response?.status === 401);
   if ([401, 403].includes(response?.status)) {
     contents.replaceChildren();
+    for (const message of document.querySelectorAll(".kit-message")) message.remove();
     const reason = response.status === 401 ? "You are signed out." : "Your login may no longer open this page.";
     showStale(`${reason} Reload the page to sign in.`);
   } else if (!fresh) {
@@ -112,6 +114,7 @@ async function refresh() {
     replaceContents(fresh);
     showStale("");
   }
+  return response;
 }
 async function update() {
   const started = performance.now();
@@ -125,6 +128,16 @@ document.addEventListener("visibilitychange", () => contents.dataset.live && !do
 contents.addEventListener("change", ({target}) => {
   if (target.id === "select-all") for (const box of boxes()) box.checked = target.checked;
   showAllSelected();
+});
+// A browser forgets a password only by using another: see `access.py`. The next poll shows whether it has.
+document.querySelector("#sign-out[href='/sign-out']")?.addEventListener("click", (event) => {
+  event.preventDefault();
+  const request = new XMLHttpRequest();
+  request.open("GET", `${location.origin}/sign-out`, true, "signed-out", "signed-out");
+  request.addEventListener("loadend", async () => {
+    if ((await refresh())?.ok) alert("This browser has kept the password. To sign out, close the browser.");
+  });
+  request.send();
 });
 // A message with a key stays closed, although an update or another page has it again.
 function removeClosed() {
