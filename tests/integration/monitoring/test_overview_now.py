@@ -19,6 +19,13 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually, suspended
 
 pytestmark = [pytest.mark.live_services("worker-default", "flower"), pytest.mark.gate]
+#: The watchdog must not replace the frozen node.
+LIVE = {
+    "worker_nodes": [
+        {"name": name, "pool": "prefork", "queues": [name], "concurrency": 2, "watchdog_timeout": 3_600}
+        for name in ("default", "cpu", "io")
+    ]
+}
 NODE, SLEEP = "default@localhost", "tasks.probes.sleep"
 
 
