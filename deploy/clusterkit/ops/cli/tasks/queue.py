@@ -32,7 +32,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     """
     from clusterkit.ops.remote import session
     from clusterkit.runtime.contract.pauses import Pause
-    from clusterkit.runtime.monitor.queues.overview import NUMBERS, SHORT_HEADINGS, read, shown
+    from clusterkit.runtime.monitor.queue_overview import NUMBERS, SHORT_HEADINGS, cell, read, shown
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
@@ -43,7 +43,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
         return
     table = new_table("Queues", "queue", *SHORT_HEADINGS, right=SHORT_HEADINGS, whole=("queue",))
     for queue in overview["queues"]:
-        table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
+        table.add_row(queue["name"], *(cell(queue, key) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {shown('delayed', overview['delayed'])}")
     for note in (
         "rates are averages of the last minute",

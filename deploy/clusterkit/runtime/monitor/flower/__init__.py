@@ -105,6 +105,7 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     site.journal.open()
     site.recorder = recording.start(site.folder / "recorder.json")
     site.recorder.cluster = site
+    site.watch()
     known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
 

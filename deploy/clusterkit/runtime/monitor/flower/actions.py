@@ -144,7 +144,7 @@ class ActionPage(Page):
             for name in self.request.body_arguments.keys() - {"_xsrf"}
             for argument in self.get_body_arguments(name, strip=False)
         ]
-        self.problems = await asyncio.to_thread(self.site.cached, self.site.problems)
+        await self.diagnose()
         fields += [*action.fields, ("token", token)]
         self.render("confirm.html", action=action, fields=fields, is_live=False)
 

@@ -13,7 +13,6 @@ class SchedulePage(RunForm):
     """Serves the page, and handles its Run now buttons."""
 
     name, path, tab, is_live = "schedule", "/schedule", "Schedule", True
-    relative = staticmethod(timetable.relative)
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return the active scheduler's report."""
