@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build.resolver import pins
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.ops.state.sharing import archives, shared
+from clusterkit.ops.state.sharing import archives, layer, shared
 from clusterkit.ops.state.sharing.host_link import LinkError
 
 if TYPE_CHECKING:
@@ -79,12 +79,12 @@ def read(cluster: Cluster, targets_of: Callable[[str], Collection[Target]]) -> D
         local = cluster.state_dir / "builds" / name
         try:
             platforms[target] = _describe(shared.stored(cluster, name) or archives.Local(local))
-        except (LinkError, ValueError) as error:
-            if local.exists():
+        except (LinkError, ValueError, *layer.UNREADABLE) as error:
+            with contextlib.suppress(*layer.UNREADABLE):
                 platforms[target] = _describe(archives.Local(local))
-            else:
+            if target not in platforms:
                 remarks.append(
-                    f"cannot read release {current.id} from the hosts, so unpinned dependencies may get other"
+                    f"cannot read release {current.id}, so unpinned dependencies may get other"
                     f" versions: {error}"
                 )
     return Deployed(current.id, platforms, tuple(remarks))

@@ -31,3 +31,9 @@ def test_keeps_the_last_deployed_releases_and_the_newest_builds_with_their_wheel
     prune(tmp_path, [f"r{number}" for number in (*range(12), 0, 11, 0)], "r1")  # ends with rollbacks
     kept = {file for number in (0, 1, *range(3, 12), 15) for file in written[number]}
     assert set(filter(Path.is_file, tmp_path.rglob("*"))) == kept
+
+
+def test_a_damaged_archive_counts_as_missing_and_stops_no_build(tmp_path: Path) -> None:
+    (archive := tmp_path / "r1-cp311-x86_64.tar").write_text("damaged")
+    prune(tmp_path, ["r1"], "r2")
+    assert not layer.is_complete(archive)

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 FOLDER: Final = "dependencies"
 #: Lock renewals share the SSH session with uploads. At 1 Mbit/s, one chunk must not make a renewal time out.
 CHUNK_BYTES: Final = 512 << 10
+#: What a missing or damaged archive raises.
+UNREADABLE: Final = (FileNotFoundError, tarfile.TarError)
 #: Beside each file, the digests of its chunks, so that a release need not read the file to share it.
 _CHUNKS: Final = ".json"
 
@@ -95,8 +97,11 @@ def read(archive: Path, name: str) -> bytes:
 
 
 def is_complete(archive: Path) -> bool:
-    """Return whether ``archive`` and all its files exist."""
-    return archive.exists() and all(map(has, linked(archive).values()))
+    """Return whether ``archive`` can be read, and all its files exist."""
+    try:
+        return all(map(has, linked(archive).values()))
+    except UNREADABLE:
+        return False
 
 
 def move(archive: Path, target: Path) -> None:
@@ -119,7 +124,7 @@ def prune(folder: Path, archives: Callable[[], Iterable[Path]]) -> None:
     stored = list(folder.glob(f"{FOLDER}/*"))
     needed: set[Path] = set()
     for archive in archives():
-        with contextlib.suppress(FileNotFoundError):  # another command is pruning too
+        with contextlib.suppress(*UNREADABLE):  # it is built or downloaded again
             needed.update(linked(archive).values())
     for path in stored:
         if path.with_suffix("") not in needed:
