@@ -88,6 +88,10 @@ SkipUnreachable = Annotated[
         "--skip-unreachable", help="Leave out unreachable hosts. They run no task until they catch up."
     ),
 ]
+Upgrade = Annotated[
+    bool,
+    typer.Option("--upgrade-dependencies", help="Use the newest versions of unpinned dependencies."),
+]
 AllowStopped = Annotated[
     bool, typer.Option("--allow-stopped", help="Deploy a stopped release, or the next one without evidence.")
 ]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.ops.build import plain_folder, wheelhouse
+from clusterkit.ops.build import inherited, plain_folder, wheelhouse
 from clusterkit.ops.build.app_wheel import App
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import own_target
@@ -323,3 +323,18 @@ def test_a_source_archive_does_not_count_as_pinned(
     needs.write_text(f"--no-index\n--find-links index\n{line}\n")
     app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=(needs,))
     assert resolve(tmp_path, kit, app).pinned == pinned
+
+
+@pytest.mark.parametrize(("line", "wanted"), [("colours", "2"), ("colours!=2", "1")])
+def test_a_deployed_version_gives_way_only_to_a_newer_one_of_the_kit(
+    tmp_path: Path, kit: Path, line: str, wanted: str
+) -> None:
+    for version in ("1", "3"):
+        wheel(tmp_path / "index", "colours", version)
+    needs = tmp_path / "requirements.txt"
+    needs.write_text(f"--no-index\n--find-links index\n{line}\n")
+    app = App(wheel(tmp_path, "shop"), folder=tmp_path, requirements=(needs,))
+    inputs = wheelhouse.Inputs(app, wheel(tmp_path, "runtime"), Additions(), tmp_path / "cache", print)
+    running = inherited.Archive(versions={"colours": "1"})
+    wheelhouse.pack(tmp_path / "release.tar", inputs, kit, own_target(), running)
+    assert wheelhouse.versions(tmp_path / "release.tar")["colours"] == wanted

@@ -14,6 +14,7 @@ from clusterkit.ops.cli.options import (
     Force,
     Json,
     SkipUnreachable,
+    Upgrade,
     Verbose,
     load_deployed,
 )
@@ -42,6 +43,7 @@ Serial = Annotated[
 def release(
     cluster: ClusterName = DEFAULT_CLUSTER,
     source: Source = "",
+    upgrade: Upgrade = False,
     canary: Canary = "",
     serial: Serial = 0,
     allow_missing: AllowMissing = False,
@@ -73,6 +75,7 @@ def release(
 
     options = Options(
         source=source,
+        upgrade=upgrade,
         canary=canary,
         serial=serial,
         allow_missing=allow_missing,

@@ -28,6 +28,7 @@ class Options:
         bundle: An archive of Debian packages for offline hosts.
         full: Run every role, even where neither its data nor the host has changed since the last deployment.
         unpin: Build the inventory's `app_source`, although a rollback or `--app-source` has pinned a release.
+        upgrade: Build with the newest versions of unpinned dependencies, instead of the deployed ones.
         source: What a release builds instead of the inventory's `app_source`.
         release: The destination of a rollback.
         code_only: Deploy a stored build with the inventory's configuration.
@@ -42,6 +43,7 @@ class Options:
     bundle: Path | None = None
     full: bool = False
     unpin: bool = False
+    upgrade: bool = False
     source: str = ""
     release: str = ""
     code_only: bool = False
@@ -54,11 +56,16 @@ class Options:
     verbose: bool = False
 
     def target(self, cluster: Cluster, record: releases.Record, verb: targets.Verb) -> targets.Target:
-        """Return what the command ``verb`` deploys. Raise `BadInputError` if a rollback has nowhere to go."""
+        """Return what the command ``verb`` deploys. Raise `BadInputError` if it has nothing to deploy."""
         request = targets.Request(
             verb, cluster.app_source, bool(self.source), self.release, self.code_only, self.unpin
         )
         if target := targets.choose(record.entries, request):
+            if self.upgrade and target.build:
+                raise BadInputError(
+                    f"--upgrade-dependencies needs a new build, but the cluster keeps release {target.build}",
+                    next_step=f"run {cluster.command('cluster up', '--unpin', '--upgrade-dependencies')}",
+                )
             return target
         known = ", ".join(dict.fromkeys(map(record.name_of, record.entries))) or "none"
         what = (
@@ -71,10 +78,11 @@ class Options:
 
     def again(self, record: releases.Record, verb: targets.Verb, target: targets.Target) -> tuple[str, ...]:
         """Return the arguments of `clusterkit` that deploy ``target`` again, whatever happens meanwhile."""
+        upgrade = ("--upgrade-dependencies",) if self.upgrade else ()
         if verb == "release":
-            return ("release", "--app-source", self.source) if self.source else ("release",)
+            return ("release", *(("--app-source", self.source) if self.source else ()), *upgrade)
         if verb != "rollback":
-            return ("cluster up", "--unpin") if self.unpin else ("cluster up",)
+            return ("cluster up", *(("--unpin",) if self.unpin else ()), *upgrade)
         entry = record.find(target.configuration)
         return ("rollback", record.name_of(entry)) if entry else ("rollback", target.build, "--code-only")
 

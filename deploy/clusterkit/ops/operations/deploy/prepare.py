@@ -60,15 +60,17 @@ class Prepared:
 class EarlyBuild:
     """Builds the app in the background, unless ``release_id`` is given. A ``with`` block ends after it."""
 
-    def __init__(self, cluster: Cluster, release_id: str) -> None:
-        current = Record.load(cluster).current
+    def __init__(self, cluster: Cluster, release_id: str, *, upgrade: bool = False) -> None:
+        self.upgrade, current = upgrade, Record.load(cluster).current
         self._targets = set() if release_id else _expected_targets(cluster, current.id if current else "")
         self._step, self._decided, self._pool = "", threading.Event(), ThreadPoolExecutor(1)
         self._progress: Progress | None = None
         self._built: Future[release.Release] | None = None
         # Several targets may include a Python from before a host upgrade, which later releases would inherit.
         if len(self._targets) == 1:
-            self._built = self._pool.submit(release.build, cluster, self._targets, self._report)
+            self._built = self._pool.submit(
+                release.build, cluster, self._targets, self._report, upgrade=upgrade
+            )
         self._pool.submit(self._decided.set)
 
     def __enter__(self) -> Self:
@@ -152,7 +154,9 @@ def check_and_build(  # noqa: PLR0913 - options by name
     elif release_id:
         built = release.existing(cluster, release_id, targets)
     else:
-        built = build.result(targets) or release.build(cluster, targets, progress.doing)
+        built = build.result(targets) or release.build(
+            cluster, targets, progress.doing, upgrade=build.upgrade
+        )
         # `check` or `plan` may have built it, so a release that is new here repeats the build's notes.
         progress.notify(*(built.remarks if current and current.id == built.id else built.notes))
     if release_id:

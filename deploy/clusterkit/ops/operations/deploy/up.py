@@ -212,7 +212,7 @@ class Deployment:
     def _prepare(self) -> Prepared:
         """Check only the hosts that have changed."""
         cluster, release_id = self.cluster, self.target.build
-        with prepare.EarlyBuild(cluster, release_id) as early:
+        with prepare.EarlyBuild(cluster, release_id, upgrade=self.options.upgrade) as early:
             if is_edited := early.has_new_source():
                 playbook.preload(cluster, "preflight")
             self._find_changes()

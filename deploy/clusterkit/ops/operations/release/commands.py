@@ -149,7 +149,10 @@ class AppDeployment(Deployment):
         hosts = sorted({host for hosts in groups for host in hosts}.difference(cluster.skipped))
         playbook.preload(cluster, "install")
         build = self.target.build
-        return prepare.prepare(cluster, self.environment, self.progress, build, check=hosts, known={})
+        early = prepare.EarlyBuild(cluster, build, upgrade=self.options.upgrade)
+        return prepare.prepare(
+            cluster, self.environment, self.progress, build, check=hosts, known={}, early=early
+        )
 
     def _plays(self) -> Plays:
         plays = {role: list(self.ready.variables["cluster_roles"][role]) for role in APP_ROLES}

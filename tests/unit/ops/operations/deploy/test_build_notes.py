@@ -13,7 +13,7 @@ from clusterkit.ops.state.records.releases import Record
 def test_prints_the_notes_of_a_cached_build_unless_it_runs_already(inventory, monkeypatch, running, is_noted):
     cluster, progress, early = inventory.load(), Mock(), MagicMock()
     early.__enter__.return_value.result.return_value = Release("cached", {}, notes=("no key.json",))
-    monkeypatch.setattr(Record, "load", lambda _: Mock(current=running and Mock(id=running)))
+    monkeypatch.setattr(Record, "load", lambda _: Mock(target=running and Mock(id=running)))
     monkeypatch.setattr(prepare, "check_hosts", lambda *_, **__: {})
     monkeypatch.setattr(prepare.extra_vars, "targets", lambda *_: {})
     prepare.check_and_build(cluster, progress, "", check=(), known={}, early=early)
