@@ -48,6 +48,7 @@ from clusterkit.ops.cli.options import (
     Json,
     Revoke,
     SkipUnreachable,
+    Upgrade,
     Verbose,
     Yes,
     command_group,
@@ -174,6 +175,7 @@ def up(
     unpin: Annotated[
         bool, typer.Option("--unpin", help="Deploy the app's source and settings, despite a rollback.")
     ] = False,
+    upgrade: Upgrade = False,
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
@@ -212,6 +214,7 @@ def up(
         bundle=bundle,
         full=full,
         unpin=unpin,
+        upgrade=upgrade,
         allow_missing=allow_missing,
         force=force,
         skip_unreachable=skip_unreachable,
