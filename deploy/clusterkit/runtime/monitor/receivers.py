@@ -8,7 +8,6 @@ from http.client import HTTPException
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.service_checks import RECEIVER_FAILS, PrometheusSilent, Receivers
 
 #: The environment variable in which Flower gets the port of its host's Prometheus, if there is one.
@@ -35,8 +34,3 @@ def observe(port: str, timeout: float) -> Receivers | PrometheusSilent:
             return of_receivers(json.load(response))
     except (OSError, HTTPException, ValueError):
         return PrometheusSilent()
-
-
-def on_this_host(port: str, timeout: float) -> list[str]:
-    """Describe the problems that `observe` shows."""
-    return [finding.what for finding in diagnose(Facts(observe(port, timeout)))]

@@ -27,7 +27,8 @@ from clusterkit.ops.remote import alertmanager
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.sharing import host_ssh, shared
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-from clusterkit.runtime.monitor.receivers import on_this_host
+from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.receivers import observe
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.servers import prometheus
 from tests.support.servers.ports import free_ports
@@ -56,6 +57,10 @@ FASTER = {
     r"(?m)^route:$": "route:\n  group_wait: 1s",
 }
 FAULT = "test: no scheduler is running"
+
+
+def on_this_host(port: str, timeout: float) -> list[str]:
+    return [finding.what for finding in diagnose(Facts(observe(port, timeout)))]
 
 
 class Monitor(alertmanager.Monitor):
