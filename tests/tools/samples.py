@@ -226,10 +226,22 @@ def records(store) -> dict[str, list]:
     return {key: [kind, text(readers[kind](key))] for key, kind in kinds.items()}
 
 
+def incidents() -> None:
+    from clusterkit.runtime.monitor.catalogue import ENTRIES, Finding
+    from clusterkit.runtime.monitor.flower.incidents import Incidents
+    from clusterkit.runtime.remedies import Manual
+
+    record = Incidents(target("incidents-1", "incidents.json"))
+    down = Finding("worker node io@h1 is down", Manual(""), "io@h1", entry=ENTRIES["node-silent"])
+    for seconds, findings in ((0, [down]), (70, [down]), (80, [])):
+        record.note(findings, START + seconds)
+
+
 WRITERS = {
     "e44a898d": backup_1,
     "ff3ad10d": history_without_version_and_removed_keys,
     "2f0ffcdd": deployed_cluster,
+    "fa7f23e5": incidents,
 }
 
 

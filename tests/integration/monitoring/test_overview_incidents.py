@@ -1,7 +1,7 @@
 """An open Overview during an overload, a stuck queue, a killed node and a burst of failures.
 
 `TEST_SEED` selects their order and sizes. `TEST_IDLE_SECONDS=3600` makes the idle period an hour.
-`TEST_RECORDING=FILE` saves the facts that `unit/runtime/monitor/queues/test_backlog.py` replays.
+`TEST_RECORDING=FILE` saves the facts, as in `support/inputs/backlogs.json`, which `test_backlog.py` replays.
 """
 
 # ruff: noqa: S311 - a seeded load
@@ -43,6 +43,7 @@ class Run:
 
     def __init__(self, cluster: LiveCluster, app: Celery, page: Page) -> None:
         self.cluster, self.app, self.page = cluster, app, page
+        self.control = session.operator_app(cluster.model).control
         self.random = random.Random(SEED)
         self.recording: dict[str, list[object]] = {}
         self.scene = ""
@@ -130,7 +131,7 @@ def overload(run: Run) -> None:
 def stuck(run: Run) -> None:
     blocking = run.send(4, SLEEP, 420, queue="io")
     run.wait_for(f"Queue io .* run {SLEEP}", "named", lambda: run.send(1, "tasks.probes.echo", queue="io"))
-    run.app.control.revoke(blocking, terminate=True)
+    run.control.revoke(blocking, terminate=True)
     run.wait_for(GREEN, "green")
 
 
@@ -143,7 +144,7 @@ def killed(run: Run) -> None:
     kill([node, *node.children(recursive=True)])
     with run.cluster.without("worker-io"):
         run.wait_for(f"(?s)io@localhost.*{SLEEP}", "named")
-        run.app.control.revoke(blocking)
+        run.control.revoke(blocking)
     run.wait_for(GREEN, "green")
     assert "io@localhost" in str(run.page.get_by_label("What happened").text_content())
 

@@ -4,16 +4,20 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 
 from clusterkit.runtime.contract.counters import Counts, Histogram, Report, Standstill
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose, load
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
+from clusterkit.runtime.monitor.flower.incidents import Incidents
 from clusterkit.runtime.monitor.queues.backlog import STEP, Backlog
+from tests.support.harness import ROOT
 
 NODE = Report("prefork", "r1", 2, 2, ("io",), final=False, tasks={}, occupants={"io": {"resize": 2}})
 ENTRIES = (load.queue_falling_behind, load.queue_catching_up)
@@ -105,3 +109,28 @@ def test_a_queue_of_long_tasks_may_wait_for_three_runs() -> None:
 
 def test_a_broker_without_rates_is_no_evidence() -> None:
     assert not judge(replace(GROWING, acknowledged=()))
+
+
+def recorded(scene: str) -> Iterator[Facts]:
+    """Yield the facts that `test_overview_incidents.py` has recorded, every `STEP`."""
+    for frame in json.loads((ROOT / "tests/support/inputs/backlogs.json").read_text())[scene]:
+        backlogs = {name: Backlog(**fields) for name, fields in frame["backlogs"].items()}
+        reports = {node: Report.from_json(fields) for node, fields in frame["reports"].items()}
+        yield Facts(load.Backlogs(backlogs), Reports(reports), Paused(()))
+
+
+@pytest.mark.parametrize("scene", ["idle", "burst"])
+def test_an_hour_of_recorded_idleness_or_absorbed_bursts_leaves_no_incident(scene: str, tmp_path) -> None:
+    incidents = Incidents(tmp_path / "file")
+    for now, facts in zip(range(0, 3_600, STEP), cycle(recorded(scene))):
+        incidents.note(diagnose(facts), now)
+    assert incidents.since(0) == []
+
+
+@pytest.mark.parametrize(
+    ("scene", "queue", "task"), [("stuck", "io", "sleep"), ("overload", "default", "allocate")]
+)
+def test_a_recorded_incident_is_named_in_its_first_minute(scene: str, queue: str, task: str) -> None:
+    first, *_ = (finding for facts in [*recorded(scene)][: 60 // STEP] for finding in diagnose(facts))
+    assert (first.id, first.subject) == ("queue-falling-behind", queue)
+    assert first.what.endswith(f"Its slots run tasks.probes.{task}")
