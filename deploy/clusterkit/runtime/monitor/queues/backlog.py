@@ -45,9 +45,7 @@ class Backlog:
     def from_api(cls, item: dict[str, Any]) -> Self:
         """Create the backlog from an item of ``/api/queues``, listed with `SAMPLES` and `COLUMNS`."""
         acknowledged = (item.get("message_stats") or {}).get("ack_details")
-        return cls(
-            item.get("consumers", 0), series(item.get("messages_ready_details")), series(acknowledged)
-        )
+        return cls(item.get("consumers", 0), series(item.get("messages_ready_details")), series(acknowledged))
 
     @property
     def waiting(self) -> int:
