@@ -1,4 +1,4 @@
-"""What the brokers h1 to h3 print for `broker_phase.QUERY`, in the format recorded on RabbitMQ 4.0.5."""
+"""What the brokers h1 to h3 print for `broker_phase.QUERY`."""
 
 from __future__ import annotations
 
