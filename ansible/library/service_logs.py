@@ -67,7 +67,7 @@ def _read(service: str, file: FileLog | None, options: dict[str, Any]) -> dict[s
     count, cursor = options["lines"], options["cursors"].get(service, "")
     if options["task_id"]:
         everything = file.lines() if file else journal_lines(service)
-        return entries_of(options["task_id"], everything, count)
+        return dict(entries_of(options["task_id"], everything, count))
     lines, cursor = file.read(cursor, count) if file else journal_from(service, cursor, count)
     return {"lines": lines, "cursor": cursor}
 

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.hooks import AppHook
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.records.releases import How, Record
+    from clusterkit.ops.state.records.release_entry import How
+    from clusterkit.ops.state.records.releases import Record
 
 #: Lines of a failed command's output that are shown.
 _TAIL: Final = 40

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.monitor.task_info import ShownAttempt
+    from clusterkit.runtime.contract.task_listing import ShownAttempt
 
     #: Takes the service, the number of lines, the cursors by host and service, and a task's ID.
     Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], playbook.Outcome]

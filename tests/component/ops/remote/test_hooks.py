@@ -26,7 +26,7 @@ from tests.support.servers.receivers import SLACK_PATH, Receivers
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from clusterkit.ops.state.records.releases import How
+    from clusterkit.ops.state.records.release_entry import How
     from tests.unit.ops.conftest import Inventory
 
 HOOKS = """\

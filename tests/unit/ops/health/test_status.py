@@ -29,6 +29,7 @@ from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases
+from clusterkit.ops.state.records.release_entry import ReleaseEntry
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -517,7 +518,7 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
     ids=["a rollback", "another source", "the same release again"],
 )
 def test_unfinished_release_is_resumed_with_its_original_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: releases.ReleaseEntry, command: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: ReleaseEntry, command: str
 ) -> None:
     record = releases.Record(tmp_path / "releases.json", [])
     monkeypatch.setattr(releases.Record, "load", lambda _: record)

@@ -189,9 +189,9 @@ class Project:
                 service.image = dockerfile.read(file, service.folder, build.target, arguments)
             except OSError as error:
                 service.warnings.append(f"{service.image_place} cannot be read: {error.strerror}")
-        elif file := self._dockerfile_of(definition):
-            service.folder, service.image_place = self.root, self._name(file)
-            service.image = dockerfile.read(file, self.root, "", {})
+        elif published := self._dockerfile_of(definition):
+            service.folder, service.image_place = self.root, self._name(published)
+            service.image = dockerfile.read(published, self.root, "", {})
         unread = {key for key in unread if not _COVERED.fullmatch(key)}
         service.omitted += [
             f"{places[key.partition('.')[0]]}: the Compose key `{key}`" for key in sorted(unread)

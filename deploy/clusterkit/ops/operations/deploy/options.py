@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.timings import TaskRun
     from clusterkit.ops.state.records import releases
+    from clusterkit.ops.state.records.release_entry import Verdict
 
 
 @dataclass(frozen=True)
@@ -100,7 +101,7 @@ class Deployed:
     ran: tuple[TaskRun, ...]
     servers: Report
     """The checks of the existing servers."""
-    verdict: releases.Verdict
+    verdict: Verdict
     missing_evidence: str
     failures: tuple[str, ...]
     unseen_tasks: tuple[str, ...]

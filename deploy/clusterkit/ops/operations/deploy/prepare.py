@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.ops.state.credentials.variable_changes import VariableChanges
-    from clusterkit.ops.state.records.releases import How
+    from clusterkit.ops.state.records.release_entry import How
 
 
 PREFLIGHT = "Preflight"

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.release.order import Order
     from clusterkit.ops.remote.playbook import Plays
     from clusterkit.ops.state.credentials.secrets import Secrets
+    from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 __all__ = ["Deployed", "Deployment", "Options", "redeploy", "up"]
 
@@ -96,7 +97,7 @@ class Deployment:
     record: releases.Record
     recorded: dict[str, Configuration]
     target: targets.Target
-    replaced: releases.ReleaseEntry | None
+    replaced: ReleaseEntry | None
     _again: tuple[str, ...]
     _clone: Clone
     # Set by `build`:

@@ -38,7 +38,8 @@ from clusterkit.ops.state.lock import cluster_lock, locked_progress
 from clusterkit.ops.state.records import configurations, drain_marks
 from clusterkit.ops.state.records.configurations import Configuration
 from clusterkit.ops.state.records.drain_marks import DrainMark
-from clusterkit.ops.state.records.releases import Record, ReleaseEntry
+from clusterkit.ops.state.records.release_entry import ReleaseEntry
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.records.targets import Target
 from clusterkit.ops.state.sharing import old_cluster, snapshot
 from clusterkit.runtime.contract import formats, pauses

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode
     from clusterkit.ops.operations.release.canary_runs import Releases, Replies
     from clusterkit.ops.remote.handover import Pair
-    from clusterkit.ops.state.records.releases import Verdict
+    from clusterkit.ops.state.records.release_entry import Verdict
 
 #: Seconds between two looks.
 INTERVAL: Final = 1.0

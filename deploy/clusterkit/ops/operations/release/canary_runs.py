@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model.canary import Canary
     from clusterkit.ops.remote.handover import Pair
-    from clusterkit.ops.state.records.releases import ReleaseEntry
+    from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 #: With fewer successes, the rule misses many releases that fail in a fifth of their runs.
 _FEW_RUNS: Final = 100

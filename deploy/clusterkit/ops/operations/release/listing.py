@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state.records.releases import Record, ReleaseEntry
+from clusterkit.ops.state.records.releases import Record
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 
 @dataclass(frozen=True)

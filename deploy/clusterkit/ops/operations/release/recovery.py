@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.release.order import Order
     from clusterkit.ops.operations.release.rollout import Rollout, Tasks
     from clusterkit.ops.remote.playbook import PlaybookError, PlaybookInterruptedError
-    from clusterkit.ops.state.records.releases import ReleaseEntry
+    from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 OVERRIDE: Final = "if you know that the defect is fixed, pass --allow-stopped"
 

@@ -48,7 +48,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.playbook import Outcome, Plays
     from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.ops.state.records.configurations import Configuration
-    from clusterkit.ops.state.records.releases import Record, ReleaseEntry
+    from clusterkit.ops.state.records.release_entry import How, ReleaseEntry, Verdict
+    from clusterkit.ops.state.records.releases import Record
     from clusterkit.runtime.contract.manifest import Manifest, Signatures
     from clusterkit.runtime.release.checks.report import Report
 
@@ -80,13 +81,13 @@ class Rollout:
     ready: Prepared
     record: Record
     progress: Progress
-    how: releases.How
+    how: How
     plays: Plays
     old_tasks: Tasks
     again: Sequence[str] = ("cluster up",)
     previous: Configuration | None = None
     outcome: Outcome = field(default_factory=playbook.Outcome)
-    verdict: releases.Verdict = ""
+    verdict: Verdict = ""
     missing_evidence: str = ""
     failures: tuple[str, ...] = ()
     unseen_tasks: tuple[str, ...] = ()

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.operations.deploy.options import Deployed
-    from clusterkit.ops.state.records import releases
     from clusterkit.ops.state.records.configurations import Configuration
+    from clusterkit.ops.state.records.release_entry import Verdict
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class RolloutResult:
     batches: tuple[tuple[str, ...], ...]
     seconds: float
     nodes: tuple[NodeStatus, ...]
-    verdict: releases.Verdict = ""
+    verdict: Verdict = ""
     missing_evidence: str = ""
     failures: tuple[str, ...] = ()
     unseen_tasks: tuple[str, ...] = ()

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from clusterkit.ops.state.records.releases import How, ReleaseEntry
+    from clusterkit.ops.state.records.release_entry import How, ReleaseEntry
 
 #: `redeploy` is for commands such as `host undrain`, which must not change the release.
 Verb = Literal["up", "release", "rollback", "redeploy"]

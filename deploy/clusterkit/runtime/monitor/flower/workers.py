@@ -68,7 +68,7 @@ class WorkerPage(Page):
         node = next((node for node in await read_nodes(self) if node["name"] == name), None)
         if not node and not await asyncio.to_thread(_has_run_tasks, path[0]):
             raise web.HTTPError(HTTPStatus.NOT_FOUND, "No worker node %s is known", readable(name))
-        processes = [node, *node.pop("others")] if node else [{"state": "Offline"}]
+        processes: list[dict[str, Any]] = [node, *node.pop("others")] if node else [{"state": "Offline"}]
         for process in processes:
             process.update(await asyncio.to_thread(_running, process.setdefault("worker", path[0])))
             process["is_silent"] = process["state"] in _SILENT

@@ -44,7 +44,8 @@ from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.records.configurations import Configuration
-from clusterkit.ops.state.records.releases import Record, ReleaseEntry
+from clusterkit.ops.state.records.release_entry import How, ReleaseEntry
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -140,7 +141,7 @@ def start(monkeypatch: pytest.MonkeyPatch, record: Record) -> Start:
     def variables(built: Release) -> dict[str, Any]:
         return {"id": built.id, "cluster_roles": {role: {} for role in rollout.APP_ROLES}}
 
-    def install(old: Tasks, new: Tasks, how: releases.How = "release") -> tuple[Rollout, Hosts]:
+    def install(old: Tasks, new: Tasks, how: How = "release") -> tuple[Rollout, Hosts]:
         hosts, built = Hosts(new), Release("new", {})
         monkeypatch.setattr(playbook, "run", hosts.run)
         monkeypatch.setattr(extra_vars, "for_release", lambda *given: variables(given[3]))
@@ -184,9 +185,7 @@ def test_withdraws_removed_tasks_before_the_workers_switch_and_adds_new_ones_aft
 
 
 @pytest.mark.parametrize("how", ["up", "release"])
-def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(
-    start: Start, how: releases.How
-) -> None:
+def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(start: Start, how: How) -> None:
     step, hosts = start(A | B, A, how)
     hosts.failing = 1
     with pytest.raises(ReleaseError, match="failed on the canary h1") as failed:
@@ -200,7 +199,7 @@ def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(
     ("how", "undoes", "is_back"), [("release", False, False), ("rollback", False, True), ("up", True, True)]
 )
 def test_records_the_signatures_and_knows_the_way_back(
-    start: Start, monkeypatch: pytest.MonkeyPatch, how: releases.How, undoes: bool, is_back: bool
+    start: Start, monkeypatch: pytest.MonkeyPatch, how: How, undoes: bool, is_back: bool
 ) -> None:
     given: dict[str, bool] = {}
     monkeypatch.setattr(compatibility, "check", lambda *_, **options: given.update(options) or [])
@@ -358,7 +357,7 @@ def _regression(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("how", ["up", "release"])
 @pytest.mark.parametrize(("failing", "where", "back"), [(1, "the canary h1", []), (3, "h4", ["h1,h2,h3"])])
 def test_regression_returns_every_host_to_the_old_release(
-    start: Start, how: releases.How, failing: int, where: str, back: list[str]
+    start: Start, how: How, failing: int, where: str, back: list[str]
 ) -> None:
     step, hosts = start(A, A, how)
     hosts.failing = failing
@@ -401,9 +400,7 @@ def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Recor
     ("how", "blamed", "is_refused"),
     [("up", "tasks.a", True), ("up", "removed", False), ("rollback", "tasks.a", False)],
 )
-def test_cold_start_does_not_bypass_a_stop(
-    start: Start, how: releases.How, blamed: str, *, is_refused: bool
-) -> None:
+def test_cold_start_does_not_bypass_a_stop(start: Start, how: How, blamed: str, *, is_refused: bool) -> None:
     step, _ = start(A, A, how)
     step.record.start(entry("bad"))
     step.record.judge("stopped", "it failed", blamed)
@@ -483,7 +480,7 @@ def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("how", ["up", "release", "rollback"])
 def test_warns_of_failures_that_the_comparison_did_not_see(
-    start: Start, monkeypatch: pytest.MonkeyPatch, how: releases.How
+    start: Start, monkeypatch: pytest.MonkeyPatch, how: How
 ) -> None:
     monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter(["tasks.a"]))
     step, _ = start(A, A, how)
@@ -625,7 +622,7 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[Checks]:
     ],
 )
 def test_judges_only_a_new_release_and_never_the_way_back(  # noqa: PLR0913
-    *, start: Start, served: list[Checks], how: releases.How, release_id: str, compare: bool, judged: bool
+    *, start: Start, served: list[Checks], how: How, release_id: str, compare: bool, judged: bool
 ) -> None:
     step, _ = start(A, A, how)
     step.cluster = CLUSTER.model_copy(
@@ -669,7 +666,7 @@ def test_shows_a_finding_until_a_deployment_has_completed_with_it(start: Start) 
 
 @pytest.mark.parametrize(("how", "is_refused"), [("release", True), ("rollback", False)])
 def test_an_acceptable_error_stops_a_release_but_no_rollback(
-    start: Start, how: releases.How, is_refused: bool
+    start: Start, how: How, is_refused: bool
 ) -> None:
     step, hosts = start(A, A, how)
     hosts.manifest["options"] = {"tasks.a": {"soft_time_limit": 4, "time_limit": 2}}
@@ -714,9 +711,7 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
     assert json.loads(expected[EXPECTED])["nodes"].keys() == dict(CLUSTER.expected_nodes()).keys()
 
 
-def entry(
-    release_id: str, how: releases.How = "release", source: str = ".", *, pinned: bool = False
-) -> ReleaseEntry:
+def entry(release_id: str, how: How = "release", source: str = ".", *, pinned: bool = False) -> ReleaseEntry:
     return releases.new_entry(release_id, how, source, {"tasks.a": None}, pinned=pinned)
 
 
