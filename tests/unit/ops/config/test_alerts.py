@@ -264,7 +264,7 @@ CASES = (
         Case(
             name,
             ("9m", "11m", "26m"),
-            {"id": problem, "subject": "192.0.2.2"},
+            {"subject": "192.0.2.2"},
             f'clusterkit_problem{{id="{problem}", subject="192.0.2.2"}} 1x39 stale',
         )
         for name, problem in (

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import heapq
 import json
-import sys
 import time
 from dataclasses import asdict, replace
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -32,7 +31,7 @@ from clusterkit.runtime.monitor.queues.failure_groups import Groups
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from datetime import datetime
 
     from clusterkit.ops.inventory.model import Cluster
@@ -101,16 +100,14 @@ def list_failed(
     loaded, selection = _select(cluster, wanted.between(since, until), dead=dead)
     source, totals = selection.source, list[int]()
     gap = _warn_of_gap(loaded, source)
-    groups = Groups()
-
-    def counted_rows() -> Iterator[tuple[tuple[str, int], dict[str, Any]]]:
-        for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
-            groups.add(failed)
-            row = failed.to_json(redact=redact)
-            yield (row["time"], groups.total), row
-
-    # By time, because a restored message is at the end of its queue.
-    newest = [row for _, row in heapq.nlargest(limit or sys.maxsize, counted_rows())]
+    groups, newest = Groups(), list[dict[str, Any]]()
+    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
+        groups.add(failed)
+        newest.append(failed.to_json(redact=redact))
+        if 0 < 2 * limit < len(newest):
+            _keep_newest(newest, limit)
+    _keep_newest(newest, limit)
+    newest.reverse()
     rows = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
     if as_json:
         counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
@@ -260,7 +257,8 @@ def retry(
         still_open = [
             chord for chord, outlook in done.chords.items() if outlook is chord_outlook.Outlook.OPEN
         ]
-        chord_ids = {"chords": sorted(done.chords), "open_chords": sorted(still_open)}
+        every_chord: list[str] = sorted(done.chords)
+        chord_ids = {"chords": every_chord, "open_chords": sorted(still_open)}
         print_json(counts | {"succeeded": done.succeeded, **chord_ids, "result": entry.result})
     else:
         _show_replayed(done, _UNKNOWN if gap else f"no {selection.source.noun}s match")
@@ -406,6 +404,12 @@ def _slow_progress() -> Callable[[str], None]:
             stderr.print(text, highlight=False)
 
     return report
+
+
+def _keep_newest(rows: list[dict[str, Any]], limit: int) -> None:
+    """Sort ``rows`` and keep the last ``limit``, or all for 0. A restored message is late in its queue."""
+    rows.sort(key=itemgetter("time"))
+    del rows[:-limit]
 
 
 def _warn(text: str) -> None:
