@@ -78,6 +78,7 @@ def test_one_repair_ends_a_power_cut_that_the_master_does_not_return_from(cluste
         assert "repaired  the brokers" in repairs.follow_status(cluster, survivors, *CAUSES)
 
     repairs.lose_host(cluster, master, recover, before=hold_back_a_replica)
+    cluster.make("cluster-up")  # spreads the queues' leaders again, which later tests expect
 
 
 @pytest.mark.long

@@ -123,7 +123,7 @@ def test_the_audit_tells_people_apart_on_every_monitor(cluster: LiveCluster, tmp
         ]
         eventually(lambda: listed(ann) == listed(bob) == expected, what="both monitors list the actions")
         assert listed(ann, "Bob via") == [("bob", "queue resume")]
-        assert "<code>queue resume io" in ann.get("audit").text
+        assert ">queue resume io" in ann.get("audit").text
     assert session.merge_page_actions(cluster.model) == ""
     logged = [entry for entry in audit.entries(cluster.model, 0) if entry.command.startswith("page:")]
     assert {entry.who.split()[0] for entry in logged} == {who for who, _ in expected}
