@@ -138,9 +138,9 @@ def test_a_masked_value_is_in_no_event_no_page_and_not_in_the_history(
         assert "cus_1" in task["kwargs"]
         assert ended(web, quick[-1].id, "SUCCESS")["attempts"][0]["log"] == ""
         assert ended(web, hidden.id, "FAILURE")["kwargs"] == "(hidden)"
-        for result in (*later, unknown):
+        for result, state in zip((*later, unknown), ("skipped", "skipped", "failed"), strict=True):
             eventually(
-                lambda: result.id in web.get("tasks?state=failed").text,  # noqa: B023
+                lambda: result.id in web.get(f"tasks?state={state}").text,  # noqa: B023
                 what="the history has the failure",
                 every=0.3,
             )

@@ -13,7 +13,6 @@ import uuid
 from typing import TYPE_CHECKING, Any
 
 import kombu
-from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract import counters
 
@@ -25,6 +24,8 @@ if TYPE_CHECKING:
 
 def accepting(app: Celery, nodes: Collection[str]) -> dict[str, bool]:
     """Return whether they accept direct commands, for those ``nodes`` whose running process has reported."""
+    from redis.exceptions import RedisError  # noqa: PLC0415 - slow to import, and a release starts without it
+
     try:
         stored = app.backend.client.mget([counters.PREFIX + node for node in nodes])
     except RedisError:

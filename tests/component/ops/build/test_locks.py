@@ -20,6 +20,7 @@ import pytest
 from clusterkit.ops.build import app_wheel, dependencies, interpreter, release, wheelhouse, wheels
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.app import app_source
+from clusterkit.ops.state.sharing import layer
 from tests.component.ops.build.test_release import OWN, cluster
 from tests.component.ops.build.test_wheelhouse import PROJECT, pack, wheel
 
@@ -312,7 +313,9 @@ def test_a_poetry_project_that_is_no_package_is_built_and_imported(shop: Shop) -
     settings.celery_app = "shop"
     archive = release.build(settings, [OWN]).archives[OWN]
     assert wheelhouse.versions(archive)["paint"] == "1"
-    subprocess.run(["tar", "-xf", archive, "-C", shop.top], check=True)
+    for name, file in layer.members(archive):
+        if name.endswith(".whl"):
+            (shop.top / name).write_bytes(file.read())
     target = shop.top / "site"
     install = [UV, "pip", "install", "--no-deps", "--python", sys.executable, "--target", str(target)]
     subprocess.run([*install, *shop.top.glob("*.whl")], check=True)

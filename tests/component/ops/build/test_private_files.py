@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tarfile
 import zipfile
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from clusterkit.ops.build import import_failure, plain_folder, release
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.state.sharing import layer
 from clusterkit.runtime.release import import_error
 from tests.support.harness import ROOT
 from tests.unit.ops.build.test_app_wheel import git, write
@@ -50,12 +50,9 @@ def packed(folder, settings="", package="shop"):
     """Build a release, and return the names of the files of ``package``, and the build's warnings."""
     built = release.build(cluster_of(folder, settings), [release.own_target()])
     names = set()
-    with tarfile.open(*built.archives.values()) as tar:
-        for member in (name for name in tar.getnames() if name.startswith((package, "app_source"))):
-            names |= {
-                name.split(f"/{plain_folder.NAME}/")[-1]
-                for name in zipfile.ZipFile(tar.extractfile(member)).namelist()
-            }
+    for member, file in layer.members(*built.archives.values()):
+        if member.startswith((package, "app_source")):
+            names |= {name.split(f"/{plain_folder.NAME}/")[-1] for name in zipfile.ZipFile(file).namelist()}
     inside = {name.partition("/")[2] for name in names if name.startswith(f"{package}/") and name[-1] != "/"}
     return inside - {"__init__.py"}, " ".join(built.notes)
 

@@ -41,10 +41,10 @@ def as_text(node: ast.AST) -> str:
             return text
         case ast.JoinedStr(values=parts):
             return "".join(map(as_text, parts))
-        case ast.Call(func=ast.Attribute(value=ast.Name(id=name))) if name == "app" or name.endswith(
-            "commands"
+        case ast.Call(func=ast.Attribute(value=ast.Name(id=name))) if re.fullmatch(
+            r"app|resp|\w*commands", name
         ):
-            return ""  # Typer's decorator
+            return ""  # Typer's decorator, or a command of the store
         case ast.Call(
             func=ast.Attribute(
                 value=ast.Name(id="DEAD" | "source") | ast.Attribute(attr="source"), attr="command"

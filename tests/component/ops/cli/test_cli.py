@@ -115,10 +115,10 @@ def test_help_lists_every_command_once(group: str) -> None:
     assert sorted(listed) == sorted(name for name, command in commands.items() if not command.hidden)
 
 
-def test_help_starts_with_the_ten_commands_of_the_first_week() -> None:
+def test_help_starts_with_the_commands_of_the_first_week() -> None:
     first = listed_in_help()["Get started"]
     assert next(iter(listed_in_help())) == "Get started"
-    assert (len(first), first[:5]) == (10, ["init", "check", "up", "status", "logs"])
+    assert (len(first), first[:7]) == (11, ["init", "check", "up", "status", "logs", "release", "rollback"])
     assert next(iter(listed_in_help("cluster").values()))[:2] == ["up", "status"]
 
 
