@@ -247,7 +247,7 @@ def test_two_clicks_lead_from_the_overview_to_a_failures_log_lines(
         page.wait_for_url("**/tasks?*")
         page.locator(f'a[href$="/task/{ids[-1]}"]').first.click()
         page.get_by_label("Attempt 1").get_by_text("WARNING print of <7>").wait_for()
-        page.get_by_text("1a2b3c4 Look up the order").wait_for()
+        page.get_by_title("Commit 1a2b3c4").get_by_text("Look up the order").wait_for()
         traceback = page.locator("pre", has_text="Traceback").first.inner_text()
         browser.check_layout(page, "task-log")
     assert "in fail_together" in traceback

@@ -91,8 +91,9 @@ class Page(BaseHandler):
         is_of_queue = finding.entry.area is Area.QUEUES and finding.subject in self.site.file.queues
         return self.tasks_url(queue=finding.subject) if is_of_queue else ""
 
-    def _release_link(self, name: str, url: str = "") -> str:
-        return elements.release(name, url or self.tasks_url(release=name), self._commits.get(name, ""))
+    def _release_link(self, name: str, url: str = "", commit: str = "") -> str:
+        commit = commit or self._commits.get(name, "")
+        return elements.release(name, url or self.tasks_url(release=name), commit)
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the variables that every template has."""
