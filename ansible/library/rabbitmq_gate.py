@@ -27,7 +27,13 @@ from typing import TYPE_CHECKING, Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_broker_phase import QUERY, Phase, Report
 from ansible.module_utils.clusterkit_capabilities import of as capabilities_of
-from ansible.module_utils.clusterkit_quorum import BROKEN, UNKNOWN, critical_queues, members_down
+from ansible.module_utils.clusterkit_quorum import (
+    BROKEN,
+    UNKNOWN,
+    critical_queues,
+    members_down,
+    rebuild_steps,
+)
 from ansible.module_utils.clusterkit_rabbitmq import BrokerError, View, version_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, remedy, run, wait_until
 from ansible.module_utils.clusterkit_rabbitmq_queues import (
@@ -107,12 +113,6 @@ _RAFT_STATES = """
 """
 # An item in the result of those three queries: the queue, the node, and the lag or the state.
 _MEMBER = re.compile(r"""\{<<"([^"]*)"(?:/utf8)?>>,\s*'?([^',]+)'?,\s*(\w+)\}""")
-# Removes the registration of this node's member of the queue `_1` in the virtual host `_2`:
-# see `Capabilities.keeps_deleted_members`.
-_UNREGISTER = """
-{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_2, queue, _1)),
-ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
-"""
 
 
 def await_restartable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
@@ -290,8 +290,7 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
 def rebuild(options: Mapping[str, Any], api: Api, vhost: str, queues: list[dict[str, Any]]) -> list[str]:
     """Delete and re-add the members of `queues` that stay down on this node. Return the list of changes.
 
-    A full disk can leave a gap in a member's Raft log, and the member then crashes at every start (RabbitMQ
-    4.0.5: `missing_key`). A queue is skipped if it also has a member down on another node.
+    A queue is skipped if it also has a member down on another node.
 
     Raises:
         BrokerError: RabbitMQ refused to delete or add a member.
@@ -307,14 +306,8 @@ def rebuild(options: Mapping[str, Any], api: Api, vhost: str, queues: list[dict[
 
     names = sorted(broken.intersection(wait_until(still_down, min(_GRACE, options["timeout"]))))
     for name in names:
-        steps = {
-            "delete_member": ("rabbitmq-queues", "delete_member", "-p", vhost, name, node),
-            "unregister": ("rabbitmqctl", *_CLI_OPTIONS, "eval", _UNREGISTER, name, vhost),
-            "add_member": ("rabbitmq-queues", "add_member", "-p", vhost, name, node),
-        }
-        if not capabilities_of(version_of(api)).keeps_deleted_members:
-            del steps["unregister"]
-        for step, command in steps.items():
+        unregister = capabilities_of(version_of(api)).keeps_deleted_members
+        for step, command in rebuild_steps(vhost, name, node, unregister=unregister).items():
             done = run_cli(options, *command)
             if done.returncode:
                 raise BrokerError(

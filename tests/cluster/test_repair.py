@@ -134,7 +134,7 @@ def test_a_host_recovers_from_a_full_disk_without_a_command(cluster: LabCluster)
 
 
 @pytest.mark.long
-def test_a_host_restarts_a_queue_member_that_a_full_disk_has_stopped(cluster: LabCluster) -> None:
+def test_a_host_restarts_and_rebuilds_a_queue_member_after_a_full_disk(cluster: LabCluster) -> None:
     """A full disk stops a member only sometimes, so this one is nearly full, and the test stops a member."""
     stop = f"ra:stop_server(quorum_queues, {{'{cluster.model.name}_cpu', node()}})."
     with repairs.explaining(cluster):
@@ -144,6 +144,10 @@ def test_a_host_restarts_a_queue_member_that_a_full_disk_has_stopped(cluster: La
         log = partial(repairs.log_of, cluster, "h3", "rabbitmq-heal")
         eventually(lambda: "has stopped queue members" in log(), what="the healer acts", every=2)
         cluster.healthy()
+        cluster.on("h3", f'{CTL} eval "{stop}"')  # like a member whose log is damaged
+        eventually(lambda: "queue cpu is still down" in log(), what="the healer rebuilds it", every=2)
+        cluster.healthy()
+        assert "has failed" not in log()
 
 
 @pytest.mark.long

@@ -92,6 +92,7 @@ class Host:
         )
         monkeypatch.setattr(heal, "query_api", lambda _, path: self.api.get(path[: len("nodes?")]))
         monkeypatch.setattr(heal, "evaluate", self._evaluate)
+        monkeypatch.setattr(heal, "run", lambda _, step, *rest: self.actions.append((self.now, step)) or "")
         self._names = {RESTART: "restart", FORCE_LOAD: "force", heal._REFUSE_CLIENTS: "refuse"}
         self._healer = heal.Healer(self.environment)
 
@@ -150,10 +151,15 @@ def test_restarts_a_node_without_a_database_once_the_disk_has_room_and_backs_off
 
 @pytest.mark.parametrize(
     ("free", "online", "actions"),
-    [(0, "h2 h3", [(40, "restart")]), (0, "h1 h2 h3", []), (0, "h3", []), (10**10, "h2 h3", [])],
+    [
+        (0, "h2 h3", [(40, "restart"), (70, "delete_member"), (70, "add_member")]),
+        (0, "h1 h2 h3", []),
+        (0, "h3", []),
+        (10**10, "h2 h3", []),
+    ],
     ids=["stopped here", "none stopped", "stopped on two nodes", "no full disk"],
 )
-def test_restarts_a_node_whose_queue_members_a_full_disk_has_stopped(
+def test_restarts_and_then_rebuilds_queue_members_that_a_full_disk_has_stopped(
     host: Host, free: int, online: str, actions: list[tuple[float, str]]
 ) -> None:
     host.disk.free = free
@@ -164,7 +170,7 @@ def test_restarts_a_node_whose_queue_members_a_full_disk_has_stopped(
     host.api["queues"] = [
         {"name": "cpu", "vhost": "lab", "members": members, "online": [*map(node, online.split())]}
     ]
-    assert host.run(100) == actions
+    assert host.run(80) == actions
 
 
 def test_leaves_a_single_broker_without_a_database_to_the_operator(host: Host) -> None:

@@ -7,7 +7,8 @@
   declared elsewhere. This script stops a node in the minority. The service manager restarts that node, which
   then copies the metadata from the majority. Quorum queues have their own consensus and lose nothing.
 * After a full disk, a node can run without its database, and fail its clients. This script sends them to the
-  other nodes, and restarts the node once the disk has room. It does the same for stopped queue members.
+  other nodes, and restarts the node once the disk has room. It does the same for stopped queue members,
+  and rebuilds those that stay down from the other nodes.
 * With Mnesia, a majority waits forever for a node that does not return from a power cut. This script boots
   that majority if `broker_phase` can prove whose tables are the newest.
 
@@ -125,11 +126,11 @@ def query_api(environment: dict[str, str], path: str) -> Any:
         return None
 
 
-def evaluate(command: str, node: str, expression: str) -> str:
-    """Evaluate an Erlang expression on a node and return its output, or an empty string on failure."""
+def run(*command: str) -> str | None:
+    """Run one of RabbitMQ's tools and return its output, or None on failure."""
     try:
         done = subprocess.run(
-            [command, "--node", node, "--quiet", "eval", expression],
+            command,
             capture_output=True,
             text=True,
             timeout=COMMAND_TIMEOUT,
@@ -137,13 +138,23 @@ def evaluate(command: str, node: str, expression: str) -> str:
             stdin=subprocess.DEVNULL,
         )
     except subprocess.TimeoutExpired:
-        return ""
-    return done.stdout if done.returncode == 0 else ""
+        return None
+    return done.stdout if done.returncode == 0 else None
+
+
+def evaluate(command: str, node: str, expression: str) -> str:
+    """Evaluate an Erlang expression on a node and return its output, or an empty string on failure."""
+    return run(command, "--node", node, "--quiet", "eval", expression) or ""
+
+
+def versions_of(node: dict[str, Any]) -> dict[str, str]:
+    """Return the version of each Erlang application that the API lists for a node."""
+    return {application["name"]: application["version"] for application in node["applications"]}
 
 
 def in_khepri(node: dict[str, Any]) -> bool:
     """Return whether the node uses Khepri. RabbitMQ 4.2 has both stores, and stops an unused Mnesia."""
-    versions = {application["name"]: application["version"] for application in node["applications"]}
+    versions = versions_of(node)
     return capabilities.of(versions["rabbit"]).khepri or "mnesia" not in versions
 
 
@@ -187,7 +198,7 @@ class Healer:
         previous, self._phase = self._phase, report.phase
         self._publish(previous)
         self._boot_majority(report)
-        self._restore_members(nodes)
+        self._restore_members(own, nodes)
         if report.phase is Phase.DATABASE_STOPPED:
             self._restore_database(report, is_confirmed=previous is report.phase)
         elif has_api and in_khepri(own):
@@ -223,30 +234,50 @@ class Healer:
         elif is_confirmed:
             self._restart("the database has stopped, and the disk has room")
 
-    def _restore_members(self, nodes: list[dict[str, Any]]) -> None:
-        """Restart the node if a full disk has stopped some of its queue members, and all others work."""
+    def _restore_members(self, own: dict[str, Any], nodes: list[dict[str, Any]]) -> None:
+        """Restart the node if a full disk has stopped some of its queue members, and all others work.
+
+        Rebuild those that are still down after a restart: the disk has damaged their logs.
+        """
         if shutil.disk_usage("data").free < FULL:
             self._full_at = time.monotonic()
-        is_due = (
+        is_safe = (
             time.monotonic() - self._full_at < AFTERMATH
             and len(nodes) >= quorum_members.REDUNDANT
             and all(node.get("running") and not node.get("disk_free_alarm") for node in nodes)
-            and self._nodes_with_stopped_members([node["name"] for node in nodes]) == {self._node}
         )
-        self._stopped_member_checks = self._stopped_member_checks + 1 if is_due else 0
-        if self._stopped_member_checks >= REQUIRED_CHECKS:
+        stopped = self._stopped_members([node["name"] for node in nodes]) if is_safe else {}
+        self._stopped_member_checks = self._stopped_member_checks + 1 if stopped.keys() == {self._node} else 0
+        if self._stopped_member_checks < REQUIRED_CHECKS:
+            return
+        if self._restarted_at < self._full_at:
             self._restart("a full disk has stopped queue members, and the disk has room")
+        else:
+            unregister = capabilities.of(versions_of(own)["rabbit"]).keeps_deleted_members
+            for queue in stopped[self._node]:
+                self._rebuild(queue, unregister=unregister)
+        self._stopped_member_checks = 0
 
-    def _nodes_with_stopped_members(self, running: list[str]) -> set[str]:
+    def _stopped_members(self, running: list[str]) -> dict[str, list[dict[str, Any]]]:
+        """Return, by node, the queues whose member on it is down."""
         query = partial(query_api, self._environment)
         queues = query("queues?columns=name,vhost,members,online") or []
-        return {
-            node
-            for vhost in {queue["vhost"] for queue in queues}
-            for node in quorum_members.members_down(
-                [queue for queue in queues if queue["vhost"] == vhost], running, query, vhost
-            )
-        }
+        stopped: dict[str, list[dict[str, Any]]] = {}
+        for vhost in {queue["vhost"] for queue in queues}:
+            by_name = {queue["name"]: queue for queue in queues if queue["vhost"] == vhost}
+            for node, names in quorum_members.members_down(by_name.values(), running, query, vhost).items():
+                stopped.setdefault(node, []).extend(by_name[name] for name in names)
+        return stopped
+
+    def _rebuild(self, queue: dict[str, Any], *, unregister: bool) -> None:
+        if len(queue["members"]) < quorum_members.REDUNDANT:  # the others may lack a confirmed message
+            return
+        log(f"the member of queue {queue['name']} is still down after a restart; rebuilding it")
+        steps = quorum_members.rebuild_steps(queue["vhost"], queue["name"], self._node, unregister=unregister)
+        for step, (tool, *arguments) in steps.items():
+            if run(str(Path(self._environment["COMMAND"]).with_name(tool)), *arguments) is None:
+                log(f"{step} has failed")
+                return
 
     def _restart(self, reason: str) -> None:
         """Restart the node, unless the last restart was too recent. That pause doubles each time."""

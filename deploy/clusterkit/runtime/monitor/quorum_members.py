@@ -1,7 +1,8 @@
 """Finds quorum queue members (replicas) that are broken although their broker node is running.
 
 After a node's disk was full, RabbitMQ 4.0.5 can leave a member without a process, or a member that never
-catches up with the leader. Either member stays broken until the node is restarted.
+catches up with the leader. Either member stays broken until the node is restarted. A member with a gap in
+its Raft log crashes at every start (`missing_key`), and must be rebuilt from the others.
 
 Uses only the standard library: the Ansible modules import this file as `clusterkit_quorum`.
 """
@@ -23,6 +24,22 @@ UNKNOWN: Final = "unknown"
 BROKEN: Final = ("noproc", "await_condition")
 #: The fewest members with which a queue survives the loss of one.
 REDUNDANT: Final = 3
+#: Removes the registration of this node's member of the queue `_1` in the virtual host `_2`:
+#: see `Capabilities.keeps_deleted_members`.
+_UNREGISTER: Final = """
+{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_2, queue, _1)),
+ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
+"""
+
+
+def rebuild_steps(vhost: str, queue: str, node: str, *, unregister: bool) -> dict[str, tuple[str, ...]]:
+    """Return, by name, the commands that replace the local ``node``'s member of ``queue`` with a new copy."""
+    forget = {"unregister": ("rabbitmqctl", "--quiet", "--timeout", "60", "eval", _UNREGISTER, queue, vhost)}
+    return {
+        "delete_member": ("rabbitmq-queues", "delete_member", "-p", vhost, queue, node),
+        **(forget if unregister else {}),
+        "add_member": ("rabbitmq-queues", "add_member", "-p", vhost, queue, node),
+    }
 
 
 def critical_queues(query: Query) -> list[str]:
