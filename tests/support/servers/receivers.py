@@ -82,8 +82,8 @@ class Receivers:
         return [message for message in messages if text in message["title"]]
 
     def close(self) -> None:
-        self.answers_mail.set()
         """Stop the servers."""
+        self.answers_mail.set()
         for server in self._servers:
             server.shutdown()
             server.server_close()

@@ -327,7 +327,7 @@ def test_a_mail_server_that_hangs_is_reported_and_stops_the_heartbeat(
     start: Start, receivers: Receivers
 ) -> None:
     receivers.answers_mail.clear()
-    (monitor,) = start(receivers.settings())
+    (monitor,) = start(receivers.settings() | {"only": {}})
     port = str(monitor.cluster.ports.prometheus)
     start_prometheus([monitor])
     eventually(lambda: receivers.heartbeats, what="the heartbeat begins")

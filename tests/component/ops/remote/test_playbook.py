@@ -428,18 +428,18 @@ def test_a_retry_replaces_only_the_steps_of_the_retried_hosts() -> None:
     assert outcome.steps == [kept, new]
 
 
-@pytest.mark.parametrize("remedy", ["broker remove", "broker restart --host"])
-def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inventory, remedy: str) -> None:
+def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inventory) -> None:
     cluster = inventory.load()
 
-    def next_step(message: str) -> str:
-        outcome = playbook.Outcome(failures=[playbook.Failure("Check the node", "h2", {"msg": message})])
+    def next_step(*, has_remedy: bool) -> str:
+        result = {"msg": cluster.command("broker remove", "h2"), "has_remedy": has_remedy}
+        outcome = playbook.Outcome(failures=[playbook.Failure("Check the node", "h2", result)])
         error = playbook._error(cluster, outcome, None, "converge", [])
         assert isinstance(error, playbook.PlaybookError)
         return error.next_step
 
-    assert "again" not in next_step(f"its host has no data: {cluster.command(remedy, 'h2')}")
-    assert "again" in next_step("the node does not respond")
+    assert "again" not in next_step(has_remedy=True)
+    assert "again" in next_step(has_remedy=False)
 
 
 def test_down_and_destroy_print_no_ansible_task(inventory: Inventory) -> None:

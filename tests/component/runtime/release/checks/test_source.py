@@ -172,5 +172,10 @@ def test_a_task_that_inspects_is_not_told_to_use_the_operators_credentials(
 ) -> None:
     (file := tmp_path / "worker.json").write_text(json.dumps(live.file("worker").to_json()))
     with client.connect(path=file) as app:
-        error = app.task(lambda: app.control.ping(limit=1), name="asks", shared=False).apply().result
+
+        @app.task(shared=False)
+        def asks() -> None:
+            app.control.ping(limit=1)
+
+        error = asks.apply().result
     assert "no setting allows that in a task" in error.next_step
