@@ -43,6 +43,10 @@ _READER: Final = (
     f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_SUBSCRIBE}"
     f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore) (~{pauses.PREFIX}* +mget)"
 )
+#: Starts and resumes named jobs.
+_JOBS: Final = f"(~{store_keys.JOBS}* +get +set +zadd +zremrangebyscore)"
+#: Lists named jobs.
+_JOB_READER: Final = f"(~{store_keys.JOBS}* +get +mget +zrange)"
 #: Deletes results. The store does not know which producer a result belongs to.
 _FORGET: Final = f"(~{_RESULTS} +del)"
 #: Lets an external node compare its version with the cluster's.
@@ -86,7 +90,7 @@ _ROLES: Final = (
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
         f" +eval +evalsha +script|load +script|exists {_VERSION}"
-        f" (~{store_keys.RUNS}* +ltrim)",
+        f" (~{store_keys.RUNS}* +ltrim) {_JOBS}",
         _FIND_MASTER,
     ),
     ResultAcl(
@@ -106,7 +110,7 @@ _ROLES: Final = (
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget)"
         f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
-        f" (~{store_keys.COMMITS} +hget)"
+        f" (~{store_keys.COMMITS} +hget) {_JOB_READER}"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
         f"{_FIND_MASTER} +sentinel|ckquorum +sentinel|master +sentinel|slaves",
     ),
@@ -160,6 +164,7 @@ def _producer(producer: Producer) -> ResultAcl:
     permissions = (
         (producer.results or producer.chords, "sends chords", _CHORDS),
         (producer.results, "reads results", _READER),
+        (producer.results, "runs named jobs", _JOBS),
         (producer.forget, "deletes results", _FORGET),
         (producer.revoke, "revokes and aborts tasks", _REVOKER),
         (producer.schedule, "changes the schedule", _ENTRIES),

@@ -54,6 +54,8 @@ EVENTS: Final = Format("events", 1)
 CONTRACT: Final = Format("contract", contract.VERSION)
 #: When each problem began and ended, as one monitor saw it.
 INCIDENTS: Final = Format("incidents", 1)
+#: The record of a named job in the result store, and its list of unconfirmed items.
+JOB: Final = Format("job", 1)
 CLUSTER_FILE: Final = Format("cluster file", 1)
 #: The files in `.cluster/NAME`. Their copy on the hosts names the release that wrote it (`Snapshot.kit`).
 STATE: Final = Format("state", 1)

@@ -34,6 +34,8 @@ OWNER: Final = "clusterkit:owner"
 REPLICATED: Final = "clusterkit:moved"
 #: Written by the status, to test whether the store accepts writes.
 WRITE_TEST: Final = "clusterkit:trial"
+#: Prefix of the records of named jobs (`job_records`).
+JOBS: Final = "clusterkit:jobs:"
 
 #: Prefix of the records that workers may write: those below, and those of `counters` and `pauses`.
 EXECUTIONS: Final = "clusterkit:executions:"
