@@ -237,11 +237,28 @@ def incidents() -> None:
         record.note(findings, START + seconds)
 
 
+#: The items of the sample job. A later release must compute the same digest for them.
+JOB_CALLS = [(("tea",), {}), (("Zoë", 2.5), {"sizes": [1, None]}), ((), {})]
+
+
+def job() -> None:
+    from celery import Celery
+
+    from clusterkit.runtime.contract import job_records
+    from clusterkit.runtime.core.publish import jobs
+
+    digest = jobs.digest(Celery(broker="memory://"), "shop.price", {}, JOB_CALLS)
+    record = job_records.Job("prices", "shop.price", "451f6312-91f4-4c1e-8a55-", 3, digest, START)
+    keys = {job_records.key(record.name): record.encode(), job_records.unconfirmed_key(record): "[[1, 3]]"}
+    target("job-1", "store.json").write_text(json.dumps(keys, indent=1))
+
+
 WRITERS = {
     "e44a898d": backup_1,
     "ff3ad10d": history_without_version_and_removed_keys,
     "2f0ffcdd": deployed_cluster,
     "fa7f23e5": incidents,
+    "JOBCOMMIT": job,
 }
 
 

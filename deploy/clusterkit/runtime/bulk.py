@@ -3,38 +3,57 @@
 ```python
 submission = submit_many(is_prime, range(1_000_000))
 submission[41].get()
+
+for index, outcome in submit_many(price, rows, job="prices").as_completed():  # resumes if run again
+    print(rows[index], outcome.result)
 ```
 
 The messages are the same as those of `apply_async`. The speed comes from sending without waiting for each
 confirm, and from encoding the parts that all messages share only once.
 """
 
+# ruff: noqa: SLF001 - this module fills in a `Submission`, whose users see only the public members
+
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import celery
-from celery import current_app, uuid
+from celery import current_app, states, uuid
+from celery.backends.base import DisabledBackend
+from celery.canvas import Signature
+from celery.result import EagerResult, assert_will_not_block  # type: ignore[attr-defined, unused-ignore]
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.core.publish import jobs
 from clusterkit.runtime.core.publish.frames import Maker
+from clusterkit.runtime.core.publish.jobs import JobRefusedError
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.core.publish.producer import AMQP
+from clusterkit.runtime.core.store.outcomes import Outcome, Results, ResultsExpiredError
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator
 
     from celery import Celery
     from celery.result import AsyncResult
 
+    from clusterkit.runtime.core.publish.jobs import Call
+
 __all__ = [
     "WINDOW",
+    "Completions",
+    "JobRefusedError",
+    "Outcome",
     "Refused",
+    "ResultsExpiredError",
     "Submission",
     "SubmissionRefusedError",
     "SubmissionTimeoutError",
@@ -44,8 +63,6 @@ __all__ = [
 
 #: Seconds between calls of `on_progress`.
 PROGRESS_INTERVAL: Final = 0.2
-#: Trailing hex digits of a task id that hold the item's index. The 74 random bits before them are shared.
-_COUNTER_DIGITS: Final = 12
 
 
 class arguments:  # noqa: N801 - used like a function
@@ -67,6 +84,22 @@ class Refused:
     reason: str
 
 
+class Completions:
+    """The iterator that `Submission.as_completed` returns. Its length is the number of all items."""
+
+    def __init__(self, outcomes: Iterator[tuple[int, Outcome]], total: int) -> None:
+        self._outcomes, self._total = outcomes, total
+
+    def __len__(self) -> int:
+        return self._total
+
+    def __iter__(self) -> Completions:
+        return self
+
+    def __next__(self) -> tuple[int, Outcome]:
+        return next(self._outcomes)
+
+
 class Submission:
     """The return value of `submit_many`: counts of the tasks, and access to their results.
 
@@ -76,11 +109,16 @@ class Submission:
     def __init__(self, result_class: Callable[..., AsyncResult], *, ignored: bool = False) -> None:
         self._result_class = result_class
         self._ignored = ignored
-        self._prefix = uuid()[:-_COUNTER_DIGITS]
+        self._prefix = uuid()[: -job_records.INDEX_DIGITS]
+        self._started = time.time()
+        #: By index, the outcomes that are not in the store: those of refused and of eager tasks.
+        self._unstored: dict[int, Outcome] = {}
         self.sent = 0
         """The number of items taken from the iterable."""
         self.confirmed = 0
         """The number of tasks that a majority of the queue's replicas has written to disk."""
+        self.resumed = 0
+        """How many of the confirmed tasks an earlier run of the job has sent."""
         self.refused = 0
         """The number of tasks that the broker refused."""
         self.unknown: tuple[int, ...] = ()
@@ -88,7 +126,44 @@ class Submission:
 
     def id(self, number: int) -> str:
         """Return the task id of the item at index `number`."""
-        return f"{self._prefix}{number:012x}"
+        return job_records.task_id(self._prefix, number)
+
+    def as_completed(self, timeout: float | None = None) -> Completions:
+        """Return an iterator of `(index, outcome)` for every item, in the order in which they are found.
+
+        A failed task raises nothing here: its `Outcome` has the exception. A task that the broker refused has
+        failed with `RefusedError`. Each call reads the results anew, so it sees those of retried tasks.
+
+        Args:
+            timeout: Seconds for the whole iteration. Default: no limit.
+
+        Raises:
+            BadInputError: The tasks ignore their results, or the app has no result backend.
+            WaitTimeoutError: The timeout expired, and all finished tasks were yielded. Nothing is cancelled.
+            ResultsExpiredError: Some results are missing, and may have expired.
+            ClusterUnreachableError: The result store did not answer.
+            RuntimeError: A task calls this method. As with `AsyncResult.get`, that could block the pool.
+        """
+        if self.sent > len(self._unstored):
+            assert_will_not_block()
+            if self._ignored or isinstance(self._backend, DisabledBackend):
+                raise BadInputError(
+                    "the tasks store no results, so there are none to wait for",
+                    next_step="submit them with ignore_result=False, from an app that has a result backend",
+                )
+        return Completions(self._outcomes(timeout), self.sent)
+
+    def _outcomes(self, timeout: float | None) -> Iterator[tuple[int, Outcome]]:
+        yield from self._unstored.items()
+        stored = [number for number in range(self.sent) if number not in self._unstored]
+        if hasattr(self._backend.app, "clusterkit_recorded"):
+            for number in stored:  # the `task_queue` fixture has no worker, so it fails instead of waiting
+                self._backend.wait_for(self.id(number))
+        yield from Results(self._backend, self._prefix, self._started).collect(stored, timeout)
+
+    @property
+    def _backend(self) -> Any:
+        return self._result_class(self.id(0)).backend
 
     def __len__(self) -> int:
         return self.sent
@@ -134,13 +209,18 @@ class _Counter:
         self._submission = submission
         self._on_refused = on_refused
         self.first: Refused | None = None
+        self.progress: jobs.Progress | None = None
 
-    def confirmed(self, message: Message) -> None:  # noqa: ARG002 - the pipeline's interface
+    def confirmed(self, message: Message) -> None:
         self._submission.confirmed += 1
+        if self.progress:
+            self.progress.confirm(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
         self._submission.refused += 1
         refused = Refused(message.number, message.id, reason)
+        error = RefusedError(f"task {message.id} was refused: {reason}")
+        self._submission._unstored[message.number] = Outcome(message.id, states.FAILURE, error)
         if self._on_refused:
             self._on_refused(refused)
         elif self.first is None:
@@ -148,9 +228,11 @@ class _Counter:
 
 
 def submit_many(  # noqa: PLR0913
-    task: celery.Task | str,
+    task: celery.Task | Signature | str,
     iterable: Iterable[Any],
     *,
+    job: str | None = None,
+    restart: bool = False,
     app: Celery | None = None,
     window: int = WINDOW,
     timeout: float | None = None,
@@ -167,14 +249,21 @@ def submit_many(  # noqa: PLR0913
     Sending is ten times slower if the app has a `before_task_publish` or `after_task_publish` receiver,
     a router function or a custom `apply_async`, because Celery must then build each
     message. Both signals fire before the broker confirms. An app that is not connected to a cluster may
-    be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item.
+    be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item,
+    and keeps no record of a job.
 
     Any exception during sending, including Ctrl-C, gets a `submission` attribute and a note with its counts.
 
     Args:
-        task: A task or a task name.
+        task: A task, a task name, or the signature of one task. As in `Signature.delay`, an item's arguments
+            precede the signature's.
         iterable: The items, consumed lazily. A tuple is unpacked as positional arguments. `arguments(...)`
             can also hold keyword arguments. Any other item becomes the task's only argument.
+        job: A name that is unique in the cluster: up to 100 ASCII letters, digits and `_.:-`. A later call
+            with the same name, task and items sends only what was not confirmed, and returns the same task
+            ids. All items are read into memory and checked before the first is sent.
+        restart: Whether to replace an earlier job of this name, and send all items with new ids. The earlier
+            tasks are not revoked.
         app: The app to send with. Default: the task's app, or the current app.
         window: The maximum number of unconfirmed messages. Their total size is also limited to 16 MiB.
         timeout: Seconds to wait for the next confirm. Default: 15 in a producer, no limit in a worker.
@@ -187,29 +276,49 @@ def submit_many(  # noqa: PLR0913
         SubmissionTimeoutError: The broker is unreachable or blocks publishers because of an alarm.
         SubmissionRefusedError: A task was refused and `on_refused` is not set. No message is unconfirmed.
         BadInputError: An option or an item is invalid. An invalid item can also cause `TypeError` or kombu's
-            `EncodeError`. The items before the invalid item were sent.
-        NotAllowedError: This producer may not send to the queue.
+            `EncodeError`. The items before the invalid item were sent, unless `job` is set.
+        JobRefusedError: The name belongs to a job with another task or other items.
+        ResultsExpiredError: The job's results may have expired.
+        ClusterUnreachableError: The result store, which has the job's record, did not answer.
+        NotAllowedError: This producer may not send to the queue, or uses `job` without `results: true`.
         amqp.exceptions.ChannelError: The broker closed the channel, for example for a missing exchange.
     """
     app = app or getattr(task, "app", None) or internals.unwrap_proxy(current_app)
-    for name in ("task_id", "correlation_id"):
-        if name in options:
-            raise BadInputError(f"submit_many: {name} is not supported (each task gets its own id); omit it")
-    if window < 1:
-        raise BadInputError(f"submit_many: window must be at least 1, not {window}")
+    split = _arguments
+    if isinstance(task, Signature):
+        split, options = partial(_with_signature, task), {**task.options, **options}
+        task = _task_of(task)
+    _check(job, options, window, restart=restart)
     submission = Submission(
         app.AsyncResult if isinstance(task, str) else task.AsyncResult,
         ignored=bool(options.get("ignore_result", getattr(task, "ignore_result", False))),
     )
     if _is_development(app):
         send = partial(app.send_task, task) if isinstance(task, str) else task.apply_async
-        return _send_each(partial(send, **options), iterable, submission, on_progress)
+        return _send_each(partial(send, **options), map(split, iterable), submission, on_progress)
     counter = _Counter(submission, on_refused)
+    if job is not None:
+        # A generator may change an item after yielding it.
+        items = iterable if isinstance(iterable, (list, tuple, range)) else list(map(copy.deepcopy, iterable))
+        wanted = job_records.Job(
+            job,
+            task if isinstance(task, str) else task.name,
+            submission._prefix,
+            len(items),
+            jobs.digest(app, task, options, map(split, items)),
+            time.time(),
+            has_results=not submission._ignored,
+        )
+        counter.progress = progress = jobs.begin(app, wanted, submission._backend, restart=restart)
+        submission._prefix, submission._started = progress.job.prefix, progress.job.started
+        iterable = items
     seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
     try:
-        _send(Maker(app, task, options), pipeline, iterable, submission, counter, on_progress)
+        _send(Maker(app, task, options), pipeline, map(split, iterable), submission, counter, on_progress)
     except BaseException as error:
+        if counter.progress:
+            counter.progress.try_saving()
         submission.unknown = tuple(sorted(message.number for message in pipeline.unconfirmed))
         if not isinstance(error, PublishTimeoutError):
             _attach(submission, error)
@@ -234,6 +343,36 @@ def submit_many(  # noqa: PLR0913
     return submission
 
 
+def _check(job: str | None, options: dict[str, Any], window: int, *, restart: bool) -> None:
+    for name in ("task_id", "correlation_id"):
+        if name in options:
+            raise BadInputError(f"submit_many: {name} is not supported (each task gets its own id); omit it")
+    if window < 1:
+        raise BadInputError(f"submit_many: window must be at least 1, not {window}")
+    if job is not None:
+        job_records.check_name(job)
+    elif restart:
+        raise BadInputError("submit_many: restart=True needs a job; pass job=NAME, or omit restart")
+
+
+def _task_of(signature: Signature) -> celery.Task | str:
+    """Return the task of ``signature``, or its name if the signature's app does not have the task."""
+    if signature.subtask_type:
+        raise BadInputError(
+            f"submit_many: the signature is a {signature.subtask_type}, not a single task",
+            next_step="pass the first task, and the following steps as link=",
+        )
+    if signature.immutable:
+        raise BadInputError(
+            f"submit_many: the signature of {signature.task} is immutable, so it would ignore the items",
+            next_step="use .s() instead of .si()",
+        )
+    try:
+        return signature.type
+    except KeyError:
+        return str(signature.task)
+
+
 def _is_development(app: Celery) -> bool:
     if hasattr(app, "clusterkit_recorded"):  # by the `task_queue` fixture
         return True
@@ -244,14 +383,16 @@ def _is_development(app: Celery) -> bool:
 
 def _send_each(
     send: Callable[..., Any],
-    iterable: Iterable[Any],
+    calls: Iterable[Call],
     submission: Submission,
     on_progress: Callable[[int, int], None] | None,
 ) -> Submission:
     try:
-        for number, item in enumerate(iterable):
-            args, kwargs = _arguments(item)
-            send(args, dict(kwargs), task_id=submission.id(number))
+        for number, (args, kwargs) in enumerate(calls):
+            result = send(args, dict(kwargs), task_id=submission.id(number))
+            if isinstance(result, EagerResult):
+                outcome = Outcome(result.id, result.state, result.result, result.traceback)  # type: ignore[arg-type, unused-ignore]
+                submission._unstored[number] = outcome
             submission.sent = submission.confirmed = number + 1
     except BaseException as error:
         _attach(submission, error)
@@ -264,18 +405,19 @@ def _send_each(
 def _send(  # noqa: PLR0913, PLR0917
     maker: Maker,
     pipeline: Pipeline,
-    iterable: Iterable[Any],
+    calls: Iterable[Call],
     submission: Submission,
     counter: _Counter,
     on_progress: Callable[[int, int], None] | None,
 ) -> None:
     report_at = time.monotonic() + PROGRESS_INTERVAL
     declared: list[Any] = []
-    items = enumerate(iterable)
+    progress = counter.progress
+    items = _unconfirmed(calls, progress, submission) if progress else enumerate(calls)
     while True:
         try:
-            number, item = next(items)
-            message = maker.message(number, submission.id(number), *_arguments(item))
+            number, call = next(items)
+            message = maker.message(number, submission.id(number), *call)
         except StopIteration:
             break
         except Exception:
@@ -286,14 +428,31 @@ def _send(  # noqa: PLR0913, PLR0917
             pipeline.declare(declared)
         submission.sent += 1
         pipeline.send(message)
+        if progress:
+            progress.save()  # before the next message, so that at most `window` tasks are in doubt
         if counter.first:
             break
         if on_progress and time.monotonic() >= report_at:
             on_progress(submission.confirmed, submission.sent)
             report_at = time.monotonic() + PROGRESS_INTERVAL
     pipeline.finish()
+    if progress:
+        progress.save()
     if on_progress:
         on_progress(submission.confirmed, submission.sent)
+
+
+def _unconfirmed(
+    calls: Iterable[Call], progress: jobs.Progress, submission: Submission
+) -> Iterator[tuple[int, Call]]:
+    """Yield the calls that no earlier run has had confirmed, with their indexes, and count the others."""
+    for number, call in enumerate(calls):
+        if progress.is_confirmed(number):
+            submission.sent += 1
+            submission.confirmed += 1
+            submission.resumed += 1
+        else:
+            yield number, call
 
 
 def _attach(submission: Submission, error: BaseException) -> None:
@@ -306,7 +465,12 @@ def _attach(submission: Submission, error: BaseException) -> None:
         )
 
 
-def _arguments(item: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def _with_signature(signature: Signature, item: Any) -> Call:
+    args, kwargs = _arguments(item)
+    return (*args, *signature.args), {**signature.kwargs, **kwargs}
+
+
+def _arguments(item: Any) -> Call:
     if isinstance(item, tuple):
         return item, {}
     if isinstance(item, arguments):

@@ -88,6 +88,14 @@ def test_records_every_way_of_sending(task_queue: TaskQueue) -> None:
     assert [call.args for call in task_queue.sent] == [[number] for number in range(12)]
 
 
+def test_a_job_has_outcomes_once_it_is_drained(task_queue: TaskQueue) -> None:
+    job = submit_many(echo, ["tea"], job="prices")
+    with pytest.raises(AssertionError, match=r"call task_queue.drain\(\)"):
+        next(job.as_completed())
+    task_queue.drain()
+    assert [outcome.get() for _, outcome in job.as_completed()] == ["tea"]
+
+
 def test_records_options(task_queue: TaskQueue) -> None:
     eta = dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
     result = echo.apply_async(kwargs={"value": 1}, queue="slow", eta=eta, headers={"tenant": "a"})

@@ -19,7 +19,7 @@ from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime import client
+from clusterkit.runtime import client, submit_many
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.store import revokes
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
@@ -58,9 +58,15 @@ def make_overdue(file: Path, password: Path) -> None:
     file.write_bytes(vault.encrypt(replace(saved, schedule=entries).to_bytes()))
 
 
+def check_job_runs(cluster: LocalCluster) -> None:
+    job = submit_many("tasks.probes.echo", ["tea"], app=cluster.producer(), job="saved")
+    assert (job.resumed, [outcome.get() for _, outcome in job.as_completed(WAIT_TIMEOUT)]) == (0, ["tea"])
+
+
 def check_store(cluster: LocalCluster, restored: backup.Backup) -> None:
     store = session.operator_app(cluster.model).backend.client
     assert revokes.has(store, ["revoked-before-the-backup"])
+    check_job_runs(cluster)  # again, because the backup has neither its message nor its result
     assert backup.later_pauses(restored, store, cluster.model) == []
     (line,) = backup.later_pauses(replace(restored, paused=()), store, cluster.model)
     assert line.startswith("queue io was paused after the backup, and stays paused")
@@ -71,8 +77,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     old_client, file, password = tmp_path / "client.json", tmp_path / "it.backup", tmp_path / "password"
     password.write_text("of the backup\n")
     shutil.copy(cluster.home / "client.json", old_client)
-    secrets = (cluster.home / "vault.yml").read_bytes()
-    operator = session.operator_app(cluster.model)
+    secrets, operator = (cluster.home / "vault.yml").read_bytes(), session.operator_app(cluster.model)
     entry = RedBeatSchedulerEntry(
         "nightly", "tasks.probes.echo", schedule(timedelta(hours=9)), args=["mine"], app=operator
     )
@@ -81,6 +86,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     RedBeatSchedulerEntry(
         "yearly", "tasks.probes.echo", YEARLY, args=["overdue"], options={"queue": "io"}, app=operator
     ).save()
+    check_job_runs(cluster)
     cluster.make("queue-pause", "QUEUE=io", "REASON=a test")
     paused, running = pauses.read(operator.backend.client, ["io"]), Record.load(cluster.model).current
     assert running

@@ -11,7 +11,7 @@ from celery import Celery
 from kombu.exceptions import EncodeError
 
 from clusterkit.runtime import bulk
-from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError, submit_many
+from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError, arguments, submit_many
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.core.publish.pipeline import Message
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError
@@ -121,3 +121,73 @@ def test_one_id_for_all_tasks_is_refused(option: str, app: Celery) -> None:
     options: dict[str, Any] = {option: "mine"}
     with pytest.raises(BadInputError, match=option):
         submit_many("unit.take", range(4), app=app, **options)
+
+
+@pytest.fixture
+def power() -> Any:
+    """A task of an eager app."""
+    app = Celery("eager", broker="memory://", set_as_current=False, task_always_eager=True)
+
+    @app.task(shared=False)
+    def task(base: Any, exponent: int = 2, plus: int = 0) -> Any:
+        return base**exponent + plus
+
+    return task
+
+
+def test_an_eager_job_yields_its_outcomes(power: Any) -> None:
+    outcomes = dict(submit_many(power, [3, "text"], job="squares").as_completed())
+    assert (outcomes[0].get(), type(outcomes[1].result)) == (9, TypeError)
+
+
+def test_an_item_precedes_the_arguments_of_a_signature(power: Any) -> None:
+    submission = submit_many(power.s(3, plus=1), [2, arguments(2, plus=5)])
+    assert [outcome.get() for _, outcome in submission.as_completed()] == [9, 13]
+
+
+def test_a_signature_by_name_has_its_options(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[Message] = []
+    monkeypatch.setattr(FakePipeline, "send", lambda _, message: sent.append(message))
+    submit_many(app.signature("unit.take", ["b"], shadow="lost", priority=3), ["a"], shadow="shown")
+    ((headers, _, (args, _, _)),) = [message.notice for message in sent]
+    assert (headers["task"], headers["shadow"], sent[0].priority, args) == (
+        "unit.take",
+        "shown",
+        3,
+        ("a", "b"),
+    )
+
+
+def test_refuses_a_signature_that_cannot_take_items(power: Any) -> None:
+    for signature, reason in ((power.s() | power.s(), "is a chain"), (power.si(2), "is immutable")):
+        with pytest.raises(BadInputError, match=reason):
+            submit_many(signature, [1])
+
+
+@pytest.mark.parametrize("name", ["", "two words", "-x", "a" * 101, "line\n", "é", 7])
+def test_refuses_an_invalid_job_name(name: Any, app: Celery) -> None:
+    with pytest.raises(BadInputError, match="not a valid job name"):
+        submit_many("unit.take", [1], app=app, job=name)
+
+
+def test_a_restart_needs_a_job(app: Celery) -> None:
+    with pytest.raises(BadInputError, match="needs a job"):
+        submit_many("unit.take", [1], app=app, restart=True)
+
+
+def test_a_job_needs_a_cluster(app: Celery) -> None:
+    with pytest.raises(BadInputError, match="is not connected"):
+        submit_many("unit.take", [1], app=app, job="prices")
+
+
+def test_collects_from_another_kind_of_backend(app: Celery) -> None:
+    app.conf.result_backend = "cache+memory://"
+    submission = submit_many("unit.take", range(2), app=app)
+    for index in range(2):
+        app.backend.mark_as_done(submission.id(index), -index)
+    assert [(index, outcome.get()) for index, outcome in submission.as_completed(0)] == [(0, 0), (1, -1)]
+
+
+def test_collecting_needs_a_backend(app: Celery) -> None:
+    with pytest.raises(BadInputError, match="store no results"):
+        submit_many("unit.take", [1], app=app).as_completed()

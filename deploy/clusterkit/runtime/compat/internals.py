@@ -52,6 +52,11 @@ def converts_arguments(task: Any) -> bool:
     return getattr(task, "_dump_pydantic_arguments", None) is not None
 
 
+def converted_arguments(task: Any, args: Any, kwargs: Any) -> Any:
+    """Return ``(args, kwargs)`` with plain data for Pydantic models, if Celery `converts_arguments`."""
+    return task._dump_pydantic_arguments(args, kwargs) if converts_arguments(task) else (args, kwargs)
+
+
 def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
     """Call the error callbacks of ``request``, as ``mark_as_failure`` does."""
     backend._call_task_errbacks(request, error, None)

@@ -1,7 +1,7 @@
 """The store's records of named jobs, which `submit_many(..., job=NAME)` writes.
 
-A job's task ids are a random prefix plus the item's index. The prefix is not derived from the name: a job that
-starts afresh would then find the results and revokes of its predecessor.
+A job's task ids are a random prefix plus the item's index. The prefix is not derived from the name: a job
+that starts afresh would then find the results and revokes of its predecessor.
 
 A `Job` never changes. What remains to be sent has a key of its own, named by the prefix, so a sender of the
 predecessor cannot overwrite it. A backup has neither, because it lacks the messages and results that they

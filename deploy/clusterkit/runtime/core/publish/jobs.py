@@ -1,0 +1,202 @@
+"""Starts or resumes a named job, and records which of its tasks the broker has confirmed.
+
+The record, with a digest of all items, is stored before the first task is sent. Comparing the items while
+sending would need less memory, but would refuse a changed list only after part of it had run.
+
+A job has no lock, because the lock of a killed script would delay its next run. Two scripts that send one job
+at the same time may both send an item, but under the same id and with the same arguments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import pickle
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from celery import Celery, states
+from kombu.exceptions import EncodeError
+from kombu.serialization import dumps
+from kombu.utils.encoding import ensure_bytes
+
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.contract import job_records, message_size, notices, size_limits
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.core.publish import frames
+from clusterkit.runtime.core.publish.pipeline import WINDOW
+from clusterkit.runtime.core.store.backend import Backend, store_of
+from clusterkit.runtime.core.store.connection import failing_if_full, without_retries
+from clusterkit.runtime.core.store.outcomes import Results, reaching_store
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from clusterkit.runtime.contract.job_records import Job
+
+#: A task's positional and keyword arguments.
+Call: TypeAlias = "tuple[Sequence[Any], Mapping[str, Any]]"
+#: The unconfirmed items for which a resumed job looks for a stored state. The killed run's window is unknown.
+_IN_DOUBT: Final = 10 * WINDOW
+
+
+class JobRefusedError(BadInputError):
+    """A job cannot be resumed, because its name belongs to a job with another task or other items."""
+
+
+def digest(app: Celery, task: Any, options: Mapping[str, Any], calls: Iterable[Call]) -> str:
+    """Return the SHA-256 digest of ``calls``, as the messages of ``task`` would have them.
+
+    Raises:
+        TypeError, EncodeError: a call cannot be sent. A note has its index.
+    """
+
+    def option(name: str) -> Any:
+        return options.get(name) or getattr(task, name, None) or app.conf.get(f"task_{name}")
+
+    serializer, is_compressed, largest = option("serializer"), option("compression"), size_limits.largest(app)
+    is_custom = frames.has_custom_call(app, task)  # which may add or convert arguments
+    check = None if is_custom else internals.argument_check(task)
+    name, total = getattr(task, "name", task), hashlib.sha256()
+    for index, (args, kwargs) in enumerate(calls):
+        try:
+            if check:
+                check(*args, **kwargs)
+            body = _serialized(
+                internals.converted_arguments(task, args, kwargs), serializer, is_custom=is_custom
+            )
+            if not (is_compressed or is_custom):
+                message_size.check(body, name, largest)
+        except (TypeError, EncodeError) as error:
+            error.add_note(f"submit_many: item {index} is invalid, so nothing was sent")
+            raise
+        total.update(b"%d:%b" % (len(body), body))
+    return total.hexdigest()
+
+
+def _serialized(call: Call, serializer: str, *, is_custom: bool) -> bytes:
+    try:
+        body: bytes = ensure_bytes(dumps(call, serializer=serializer)[2])
+    except EncodeError:
+        if not is_custom:
+            raise
+        return pickle.dumps(call, protocol=5)  # only hashed, never loaded
+    return body
+
+
+class Progress:
+    """Which items of ``job`` are confirmed. At first, all but those in the ranges ``unconfirmed``."""
+
+    def __init__(self, store: Backend, job: Job, unconfirmed: Iterable[range]) -> None:
+        self.job = job
+        self._store = store
+        self._flags = bytearray(b"\1") * job.total
+        for span in unconfirmed:
+            self._flags[span.start : span.stop] = bytes(len(span))
+        self._is_saved = True
+
+    def is_confirmed(self, index: int) -> bool:
+        """Return whether the item at ``index`` needs no sending."""
+        return bool(self._flags[index])
+
+    def confirm(self, index: int) -> None:
+        """Note that the broker has the item at ``index``. Only `save` stores that."""
+        self._flags[index] = 1
+        self._is_saved = False
+
+    def save(self) -> None:
+        """Store the confirms that are new since the last call, if any."""
+        if self._is_saved:
+            return
+        spans, stop = [], 0
+        while (start := self._flags.find(0, stop)) >= 0:
+            stop = self._flags.find(1, start)
+            if stop < 0:
+                stop = self.job.total
+            spans.append((start, stop))
+        key, seconds = job_records.unconfirmed_key(self.job), _kept(self._store)
+        _write(self._store, lambda pipe: pipe.set(key, json.dumps(spans), ex=seconds))
+        self._is_saved = True
+
+    def try_saving(self) -> None:
+        """Like `save`, but without waiting for the store or hiding the error that stopped the sending."""
+        with contextlib.suppress(Exception), without_retries():
+            self.save()
+
+
+def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
+    """Record the job ``wanted``, or resume the job that has its name. ``backend`` has the tasks' results.
+
+    Raises:
+        JobRefusedError: the recorded job has another task or other items.
+        ResultsExpiredError: results of the recorded job may have expired.
+    """
+    store = _store_of(app)
+    seconds = _kept(store)
+    with reaching_store():
+        job = None if restart else job_records.read(store.client, wanted.name)
+        if job is None:
+            # The index first, so that no record is unlisted after a kill.
+            _write(store, lambda pipe: pipe.zremrangebyscore(job_records.INDEX, "-inf", wanted.started))
+            _write(store, lambda pipe: pipe.zadd(job_records.INDEX, {wanted.name: wanted.started + seconds}))
+            key = job_records.key(wanted.name)
+            _write(store, lambda pipe: pipe.set(key, wanted.encode(), nx=not restart, ex=seconds))
+            job = job_records.read(store.client, wanted.name) or wanted  # another script may have been first
+        _check_same(job, wanted)
+        unconfirmed = job_records.unconfirmed(store.client, job)
+    progress = Progress(store, job, unconfirmed)
+    if job.prefix != wanted.prefix and job.has_results:
+        results = Results(backend, job.prefix, job.started)
+        if results.may_have_expired():
+            confirmed = filter(progress.is_confirmed, range(job.total))
+            if missing := sum(state == states.PENDING for _, state in results.states(confirmed)):
+                raise results.expired(missing)
+        # The last window of a killed run may have arrived. A stored state proves that as well as a confirm.
+        for index, state in results.states(islice(chain.from_iterable(unconfirmed), _IN_DOUBT)):
+            if state != states.PENDING:
+                progress.confirm(index)
+    return progress
+
+
+def _check_same(job: Job, wanted: Job) -> None:
+    if job.task != wanted.task:
+        difference = f"the task {job.task!r}, not {wanted.task!r}"
+    elif job.total != wanted.total:
+        difference = f"{job.total:,} items, not {wanted.total:,}"
+    elif job.digest != wanted.digest:
+        difference = "other items, or the same items in another order"
+    elif job.has_results != wanted.has_results:
+        difference = f"ignore_result={not job.has_results}"
+    else:
+        return
+    raise JobRefusedError(
+        f"job {job.name!r} was started with {difference}",
+        next_step="choose another name, or pass restart=True to run all items again",
+    )
+
+
+def _store_of(app: Celery) -> Backend:
+    if store := store_of(app):
+        return store
+    path = os.environ.get(CONFIG_VARIABLE)
+    if path and notices.OPTION in app.conf.broker_transport_options:
+        # Under `clusterkit run`, an unchanged app has Celery's own backend.
+        cluster, holder = ClusterFile.load(path), Celery(set_as_current=False, loader="default")
+        holder.conf.clusterkit_cluster_file = cluster
+        return Backend(app=holder, expires=cluster.result_expires)
+    raise BadInputError(
+        f"a job is recorded in the cluster's result store, but the app {app.main!r} is not connected to it",
+        next_step="pass the app to clusterkit.runtime.connect() first",
+    )
+
+
+def _kept(store: Backend) -> int:
+    return store.cluster.result_expires + job_records.KEPT
+
+
+def _write(store: Backend, command: Callable[[Any], object]) -> None:
+    with reaching_store(), failing_if_full("record the job"):
+        store.ensure(store.replicated, (command,))

@@ -1,0 +1,325 @@
+"""Named jobs and `as_completed`. No node consumes `QUEUE`, so the tests store its tasks' results."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.exceptions import TaskRevokedError
+from kombu.exceptions import EncodeError
+
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime import bulk, client
+from clusterkit.runtime.bulk import JobRefusedError, ResultsExpiredError, Submission, arguments, submit_many
+from clusterkit.runtime.configuration import join
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.core.store import outcomes, revokes
+from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.errors import (
+    BadInputError,
+    MessageTooLargeError,
+    NotAllowedError,
+    RefusedError,
+    WaitTimeoutError,
+)
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
+
+pytestmark = [pytest.mark.live_services("worker-default"), pytest.mark.gate]
+LIVE = {"producers": [{"name": "web"}, {"name": "blind", "results": False}]}
+QUEUE = "io"
+ECHO = "tasks.probes.echo"
+Submit = Callable[..., Submission]
+
+
+@pytest.fixture
+def operator(cluster: LiveCluster) -> Celery:
+    """An app that may store results. `QUEUE` starts empty."""
+    app = operator_app(cluster.model)
+    with app.connection_for_write() as connection:
+        connection.default_channel.queue_purge(QUEUE)
+    return app
+
+
+@pytest.fixture
+def name() -> str:
+    return f"job-{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def submit(cluster: LiveCluster, operator: Celery, name: str) -> Submit:
+    """Submit this test's job as a producer with the default permissions."""
+    app = client.connect(path=cluster.model.state_dir / "producers/web.json", timeout=WAIT_TIMEOUT)
+    app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT
+    return lambda items, task=ECHO, **more: submit_many(
+        task, items, **{"app": app, "job": name, "queue": QUEUE, **more}
+    )
+
+
+def sent_items(cluster: LiveCluster, at_least: int) -> list[Any]:
+    return [json.loads(message.body)[0][0] for message in cluster.take(QUEUE, at_least)]
+
+
+def age(operator: Celery, name: str) -> None:
+    """Make the job two days old."""
+    job = job_records.read(operator.backend.client, name)
+    operator.backend.client.set(job_records.key(name), replace(job, started=job.started - 172_800).encode())
+
+
+def test_a_second_run_sends_nothing_and_has_the_same_ids(submit: Submit, cluster: LiveCluster) -> None:
+    first, second = submit(range(30)), submit(number for number in range(30))
+    assert [(len(each), each.confirmed, each.resumed) for each in (first, second)] == [
+        (30, 30, 0),
+        (30, 30, 30),
+    ]
+    assert second.id(29) == first.id(29)
+    assert sent_items(cluster, 30) == list(range(30))
+
+
+def test_resends_only_items_without_a_confirm_or_a_state(
+    submit: Submit, cluster: LiveCluster, operator: Celery, name: str
+) -> None:
+    first, store = submit(range(10)), operator.backend.client
+    sent_items(cluster, 10)
+    job = job_records.read(store, name)
+    store.set(job_records.unconfirmed_key(job), "[[2, 5], [8, 10]]")
+    operator.backend.store_result(first.id(3), None, "STARTED")
+    assert submit(range(10)).resumed == 6
+    assert sent_items(cluster, 4) == [2, 4, 8, 9]
+    assert job_records.unconfirmed(store, job) == []
+
+
+def test_an_interrupted_run_records_its_confirms(
+    submit: Submit, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: int) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(bulk, "PROGRESS_INTERVAL", 0)
+    with pytest.raises(KeyboardInterrupt) as raised:
+        submit(range(50), window=1, on_progress=interrupt)
+    assert submit(range(50)).resumed == raised.value.submission.confirmed == 1
+    assert sent_items(cluster, 50) == list(range(50))
+
+
+def test_a_refused_item_has_failed_and_the_next_run_sends_it(
+    submit: Submit, cluster: LiveCluster, operator: Celery
+) -> None:
+    operator.conf.task_routes = [
+        lambda _name, args, *_, **__: {
+            "exchange": "celery",
+            "exchange_type": "topic",
+            "routing_key": "nowhere" if args[0] == 3 else QUEUE,
+        }
+    ]
+    vars(operator.amqp).pop("router", None)
+    first = submit(range(6), app=operator, queue=None, on_refused=lambda _: None)
+    index, outcome = next(first.as_completed())
+    assert (index, outcome.state, type(outcome.result)) == (3, "FAILURE", RefusedError)
+    assert submit(range(6)).resumed == 5
+    assert sent_items(cluster, 6) == [0, 1, 2, 4, 5, 3]
+
+
+@pytest.mark.parametrize(
+    ("items", "options", "difference"),
+    [
+        ([1, 2, 3], {"task": "tasks.probes.fail"}, f"the task '{ECHO}', not 'tasks.probes.fail'"),
+        ([1, 2, 3, 4], {}, "3 items, not 4"),
+        ([1, 2], {}, "3 items, not 2"),
+        ([1, 2, 4], {}, "other items"),
+        ([2, 1, 3], {}, "other items"),
+        ([1, 2, 3.0], {}, "other items"),
+        ([1, 2, arguments(3, base=2)], {}, "other items"),
+        ([1, 2, 3], {"ignore_result": True}, "ignore_result=False"),
+    ],
+)
+def test_refuses_the_name_for_other_work(
+    items: list[Any], options: dict[str, Any], difference: str, submit: Submit, cluster: LiveCluster
+) -> None:
+    submit([1, 2, 3])
+    with pytest.raises(JobRefusedError, match=f"was started with {difference}"):
+        submit(items, **options)
+    assert submit([1, 2, 3]).resumed == 3
+    assert sent_items(cluster, 3) == [1, 2, 3]
+
+
+def test_a_restart_has_none_of_the_earlier_results(submit: Submit, operator: Celery) -> None:
+    operator.backend.mark_as_done(submit(["old"]).id(0), "old")
+    restarted = submit(["new"], restart=True)
+    assert (restarted.resumed, restarted[0].state) == (0, "PENDING")
+    assert submit(["new"]).id(0) == restarted.id(0)
+
+
+@pytest.mark.parametrize(
+    ("item", "error"),
+    [(object(), EncodeError), ((1, 2), TypeError), ("x" * MAX_MESSAGE_SIZE, MessageTooLargeError)],
+    ids=["not JSON", "too many arguments", "too large"],
+)
+def test_an_invalid_item_leaves_the_name_free(
+    item: Any, error: type[Exception], submit: Submit, cluster: LiveCluster
+) -> None:
+    app = join(Celery(set_as_current=False), cluster.file("producer"))
+
+    @app.task(name=ECHO, shared=False)
+    def task(value: Any) -> Any:
+        return value
+
+    with pytest.raises(error) as raised:
+        submit([1, item], task=task, app=app)
+    assert "item 1 is invalid" in raised.value.__notes__[-1]
+    submit([2], task=task, app=app)
+    assert sent_items(cluster, 1) == [2]
+
+
+def test_a_generator_may_reuse_its_item(submit: Submit, cluster: LiveCluster) -> None:
+    def rows() -> Iterator[dict[str, int]]:
+        row = {}
+        for row["number"] in range(2):
+            yield row
+
+    submit(rows())
+    assert sent_items(cluster, 2) == [{"number": 0}, {"number": 1}]
+
+
+def test_an_old_job_resumes_only_with_all_its_results(submit: Submit, operator: Celery, name: str) -> None:
+    first = submit([0, 1])
+    age(operator, name)
+    operator.backend.mark_as_done(first.id(0), 0)
+    with pytest.raises(ResultsExpiredError, match="1 tasks have no result"):
+        submit([0, 1])
+    operator.backend.mark_as_done(first.id(1), 1)
+    resumed = submit([0, 1])
+    assert [outcome.get() for _, outcome in resumed.as_completed()] == [0, 1]
+    operator.backend.forget(first.id(1))
+    with pytest.raises(ResultsExpiredError):
+        list(resumed.as_completed(WAIT_TIMEOUT))
+    assert submit([0, 1], restart=True).resumed == 0
+
+
+def test_an_old_job_without_results_resumes(submit: Submit, operator: Celery, name: str) -> None:
+    submit([0], ignore_result=True)
+    age(operator, name)
+    resumed = submit([0], ignore_result=True)
+    assert resumed.resumed == 1
+    with pytest.raises(BadInputError, match="ignore_result=False"):
+        resumed.as_completed()
+
+
+def test_a_collector_that_keeps_polling_outlasts_the_expiry(
+    submit: Submit, operator: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submission, hours = submit([0]), [0]
+
+    class Clock:
+        """Each pause takes ten hours, and the task finishes in the fifth."""
+
+        monotonic = time = staticmethod(lambda: time.time() + hours[0] * 3_600)
+
+        @staticmethod
+        def sleep(_: float) -> None:
+            hours[0] += 10
+            if hours[0] == 50:
+                operator.backend.mark_as_done(submission.id(0), "late")
+
+    monkeypatch.setattr(outcomes, "time", Clock)
+    assert [outcome.get() for _, outcome in submission.as_completed()] == ["late"]
+
+
+def test_yields_each_outcome_once_in_any_order(submit: Submit, operator: Celery) -> None:
+    submission, backend = submit(range(40), job=None), operator.backend
+    completions = submission.as_completed(WAIT_TIMEOUT)
+    assert len(completions) == 40
+    backend.store_result(submission.id(0), None, "STARTED")
+    for index in (39, 1, 20, 0):
+        backend.mark_as_done(submission.id(index), [index])
+        assert next(completions) == (index, (submission.id(index), "SUCCESS", [index], None))
+    backend.mark_as_failure(submission.id(30), KeyError("tea"), "the traceback")
+    index, failed = next(completions)
+    assert (index, failed.successful(), failed.traceback) == (30, False, "the traceback")
+    with pytest.raises(KeyError, match="tea"):
+        failed.get()
+    waiting = sorted({*range(40)} - {39, 1, 20, 0, 30})
+    revokes.add(dict.fromkeys(map(submission.id, waiting), time.time() - 600), backend.client)
+    rest = dict(completions)
+    assert sorted(rest) == waiting
+    assert {(outcome.state, type(outcome.result)) for outcome in rest.values()} == {
+        ("REVOKED", TaskRevokedError)
+    }
+
+
+def test_a_timeout_follows_the_finished_tasks(submit: Submit, operator: Celery) -> None:
+    submission = submit(range(50))
+    operator.backend.mark_as_done(submission.id(49), 49)
+    completions = submission.as_completed(timeout=0)
+    assert next(completions)[0] == 49
+    with pytest.raises(WaitTimeoutError, match="49 tasks had no result"):
+        next(completions)
+
+
+def test_an_empty_job_completes(submit: Submit) -> None:
+    assert list(submit([]).as_completed()) == list(submit([]).as_completed()) == []
+
+
+def test_permissions(submit: Submit, cluster: LiveCluster, name: str) -> None:
+    def app_of(role: str) -> Celery:
+        return join(Celery(set_as_current=False), cluster.file(role))
+
+    with pytest.raises(NotAllowedError, match="producer 'blind' may not"):
+        submit([1], app=app_of("producer-blind"))
+    submit([2], app=app_of("worker"))
+    assert sent_items(cluster, 1) == [2]
+    with store_client(cluster.file("flower"), retry_for=0) as flower:
+        job = job_records.latest(flower)[0]
+        assert (job.name, job.task, job.total, job_records.unconfirmed(flower, job)) == (name, ECHO, 1, [])
+        with pytest.raises(NotAllowedError):
+            flower.set(job_records.key(name), "")
+
+
+UNCHANGED = """
+import sys
+from celery import Celery
+from clusterkit.runtime import submit_many
+
+job = submit_many("tasks.probes.echo", ["a", "b"], app=Celery(), job=sys.argv[1], queue="default")
+print(job.resumed, sorted((index, outcome.get()) for index, outcome in job.as_completed()))
+"""
+
+
+def test_an_unconnected_app_resumes_under_clusterkit_run(cluster: LiveCluster, name: str) -> None:
+    command = [
+        BIN / "clusterkit",
+        "run",
+        "--cluster",
+        cluster.directory,
+        "--",
+        BIN / "python",
+        "-c",
+        UNCHANGED,
+    ]
+    for resumed in (0, 2):
+        done = subprocess.run(
+            [*command, name],
+            cwd=ROOT,
+            env=ENVIRONMENT,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT,
+            check=False,
+        )
+        assert done.stdout == f"{resumed} [(0, 'a'), (1, 'b')]\n", done.stderr
+
+
+def test_the_client_script_resumes(cluster: LiveCluster, name: str) -> None:
+    for sent in (3, 0):
+        done = cluster.run_client("job.py", name, "--task", ECHO, "--count", "3")
+        assert done.returncode == 0, done.stderr
+        assert f"sent {sent} of 3 tasks" in done.stderr
+        assert [*map(json.loads, done.stdout.splitlines())] == [{"item": n, "result": n} for n in range(3)]

@@ -1,0 +1,130 @@
+"""A job's script is killed five times. After a release and one `failed retry`, it has a loop's results."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import subprocess
+from collections import Counter
+from collections.abc import Callable
+from contextlib import closing
+from itertools import chain, islice
+from pathlib import Path
+
+import pytest
+
+from clusterkit.ops.remote import session
+from clusterkit.runtime.bulk import WINDOW
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.failure_record import FAILED
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import ENTRY, Workers
+from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.lab.labcluster import MEASUREMENTS
+
+BROKEN = (APP_MODULES / "jobsapp.py").read_text()
+FIXED = BROKEN.replace("IS_FIXED = False", "IS_FIXED = True")
+
+
+def kill_and_resume(
+    cluster: LocalCluster, runs: Path, count: int, window: int, release: Callable[[], object]
+) -> None:
+    chance = random.Random(os.environ.get("TEST_SEED", "0"))  # noqa: S311
+
+    def run(*death: object) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            [
+                BIN / "python",
+                ROOT / "tests/support/clients/killed_job.py",
+                *map(str, (count, window, *death)),
+            ],
+            env=ENVIRONMENT | {"CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "client.json")},
+            capture_output=True,
+            text=True,
+            timeout=WAIT_TIMEOUT + count / 100,
+            check=False,
+        )
+        assert done.returncode == (-signal.SIGALRM if death else 0), done.stderr
+        return done
+
+    def counted(*, fixed: bool) -> Counter[int]:
+        lines = map(str.split, runs.read_text().splitlines())
+        return Counter(int(number) for number, release in lines if release == str(fixed))
+
+    outstanding: set[int] = set()
+    for item in sorted(chance.sample(range(count * 3 // 4), 3)):
+        assert not run("sending", item, chance.uniform(1e-5, 2e-3)).stdout
+        with session.store(cluster.model) as store:
+            unconfirmed = job_records.unconfirmed(store, job_records.read(store, "prices"))
+        outstanding.update(islice(chain.from_iterable(unconfirmed), window))
+    for item in sorted(chance.sample(range(1, count // 2), 2)):
+        assert run("collecting", item, chance.uniform(1e-5, 2e-3)).stdout == "sent\n"
+
+    expected = [{"number": number, "price": number * 3} for number in range(count)]
+    bad = range(7, count, 100)
+    assert json.loads(run().stdout.splitlines()[-1]) == [
+        f"ValueError('no price for {number}')" if number in bad else result
+        for number, result in enumerate(expected)
+    ]
+    eventually(
+        lambda: cluster.waiting(FAILED) == sum(map(counted(fixed=False).__getitem__, bad)),
+        what="each failure is kept",
+    )
+    release()
+    cluster.make("failed-retry", "ALL=1")
+    assert json.loads(run().stdout.splitlines()[-1]) == expected
+
+    before = counted(fixed=False)
+    twice = {number for number, times in before.items() if times > 1}
+    assert before.keys() == set(range(count))
+    assert twice <= outstanding
+    assert counted(fixed=True).keys() == set(bad)
+    MEASUREMENTS.append(
+        f"a job of {count:,} items, killed five times: {len(twice):,} ran twice"
+        f" ({before.total() - count:,} extra runs), of at most {len(outstanding):,} unconfirmed"
+    )
+
+
+@pytest.mark.gate
+@pytest.mark.live_services
+def test_a_killed_job_resumes(live: LiveCluster, tmp_path: Path) -> None:
+    live.start()
+    with closing(Workers(live, "default", tmp_path, "jobsapp")) as workers:
+
+        def launch() -> str:
+            options = "--concurrency", "1", "--loglevel", "CRITICAL"
+            return workers.launch(ENTRY, *options, CLUSTERKIT_APP="jobsapp:app")
+
+        def release() -> None:
+            workers.stop(old)
+            workers.join(old)
+            (tmp_path / "modules/jobsapp.py").write_text(FIXED)
+            launch()
+
+        old = launch()
+        live.write_files({"jobs.price": "default"})
+        kill_and_resume(live, tmp_path / "runs", 600, 10, release)
+
+
+@pytest.mark.long
+@pytest.mark.redeploys
+def test_a_killed_job_of_100_000_items_resumes(shared: LocalCluster, tmp_path: Path) -> None:
+    source, runs = tmp_path / "source", tmp_path / "runs"
+    source.mkdir()
+    (source / "jobsapp.py").write_text(BROKEN)
+    (source / "requirements.txt").write_text("celery\n")
+    shared.ensure_deployed(
+        app_source=str(source),
+        celery_app="jobsapp:app",
+        environment={"RUNS": str(runs)},
+        queues={"default": {"profile": "throughput"}},
+        worker_nodes=[{"name": "work", "queues": ["default"], "concurrency": 2}],
+    )
+
+    def release() -> None:
+        (source / "jobsapp.py").write_text(FIXED)
+        shared.make("cluster-release")
+
+    kill_and_resume(shared, runs, 100_000, WINDOW, release)

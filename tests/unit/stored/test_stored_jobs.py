@@ -1,0 +1,52 @@
+"""A job's record opens in every later release, and a newer or damaged one gives no item a wrong result."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from celery import Celery
+
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.formats import NewerFormatError
+from clusterkit.runtime.core.publish import jobs
+from clusterkit.runtime.errors import BadInputError
+from tests.tools.samples import JOB_CALLS
+
+KEY = job_records.key("prices")
+
+
+@pytest.fixture
+def store(sample):
+    """The sample's keys and values. Like a Redis client, the dict has `get`."""
+    return json.loads((sample("job-1") / "store.json").read_text())
+
+
+def test_opens_the_job(store):
+    job = job_records.read(store, "prices")
+    assert (job.task, job.total, job.has_results) == ("shop.price", 3, True)
+    assert job_records.unconfirmed(store, job) == [range(1, 3)]
+    assert job.digest == jobs.digest(Celery(set_as_current=False), job.task, {}, JOB_CALLS)
+
+
+def test_refuses_a_newer_job(store):
+    store[KEY] = json.dumps(json.loads(store[KEY]) | {"format": 99})
+    with pytest.raises(NewerFormatError, match="format 99"):
+        job_records.read(store, "prices")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"prefix": ""}, {"total": -1}, {"total": "3"}, {"started": 1e30}, {"name": "other"}, {"task": 1}],
+)
+def test_refuses_a_damaged_job(store, change):
+    store[KEY] = json.dumps(json.loads(store[KEY]) | change)
+    with pytest.raises(BadInputError, match="is damaged"):
+        job_records.read(store, "prices")
+
+
+@pytest.mark.parametrize("stored", [None, "text", "7", "[[2, 1]]", "[[0, 4]]", "[[-1, 2]]", "[[0, 1.5]]"])
+def test_no_item_is_confirmed_without_a_valid_list(store, stored):
+    job = job_records.read(store, "prices")
+    store[job_records.unconfirmed_key(job)] = stored
+    assert job_records.unconfirmed(store, job) == [range(3)]
