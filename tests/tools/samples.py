@@ -258,7 +258,7 @@ WRITERS = {
     "ff3ad10d": history_without_version_and_removed_keys,
     "2f0ffcdd": deployed_cluster,
     "fa7f23e5": incidents,
-    "JOBCOMMIT": job,
+    "67013ac8": job,
 }
 
 
