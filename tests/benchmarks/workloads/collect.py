@@ -15,6 +15,7 @@ _COUNT, _QUICK = 20_000, 200
 @functools.cache
 def _finished_job(scene: Scene, count: int) -> str:
     name = f"collect-{uuid.uuid4().hex}"
+    scene.marks(count)  # the task records its runs there
     with scene.nodes("steady"):
         scene.measure("benchwork.collect", "as_completed", name, str(count))
     return name
