@@ -31,6 +31,7 @@ from tests.support.harness import ROOT, LocalCluster, eventually, kill_all
 from tests.support.playbooks import roles
 from tests.support.servers import sharedbroker, testservers
 from tests.support.servers.ports import free_ports
+from tests.support.servers.slowdisk import SlowDisk
 
 #: The name under which all live clusters build and install their releases, in `.cluster`.
 _RELEASES = ".live"
@@ -145,11 +146,14 @@ class LiveCluster(LocalCluster):
 
 @contextlib.contextmanager
 def running(
-    folder: Path, shared: sharedbroker.SharedBroker | None = None, **settings: Any
+    folder: Path,
+    shared: sharedbroker.SharedBroker | None = None,
+    disk: SlowDisk | None = None,
+    **settings: Any,
 ) -> Iterator[LiveCluster]:
     """Provide a cluster with the inventory keys ``settings``. Its inventory is written below ``folder``.
 
-    ``shared`` is its broker; by default, that of the test run.
+    ``shared`` is its broker; by default, that of the test run. With a ``disk``, its Valkey flushes to that.
     """
     name = f"live{uuid.uuid4().hex[:8]}"
     cluster = LiveCluster(name, folder / name, shared=shared or sharedbroker.SharedBroker())
@@ -161,6 +165,8 @@ def running(
     audit.path(model).touch(0o600)
     (server,) = store["services"]
     (cluster.home / "bin" / "rabbitmqctl").symlink_to(cluster.shared.model.home / "bin" / "rabbitmqctl")
+    if disk:
+        server["environment"] = server.get("environment", {}) | disk.environment
     with roles.spawn(
         store, server | {"command": f"{testservers.programs().valkey} settings.conf"}
     ) as process:

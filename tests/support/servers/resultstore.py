@@ -22,6 +22,7 @@ from clusterkit.runtime.core.store import backend
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
+from tests.support.servers.slowdisk import SlowDisk
 
 ROOT = Path(__file__).parents[3]
 PASSWORD = "a-password-for-all"
@@ -74,6 +75,8 @@ class Store:
     database: int = 0
     down_after_ms: int = DOWN_AFTER_MS
     hosts: int = len(ADDRESSES)
+    #: With a disk, the servers flush each write to it, as on a cluster.
+    disk: SlowDisk | None = None
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -93,6 +96,8 @@ class Store:
 
     def start_server(self, address: str) -> None:
         settings = ["save ''", f"appendonly {'no' if self.replicated else 'yes'}"]
+        if self.disk:
+            settings += ["appendonly yes", "appendfsync always"]
         if self.replicated:
             settings += [
                 f"replica-announce-ip {address}",
@@ -133,8 +138,9 @@ class Store:
         common = [f"bind {address}", f"port {port}", f"dir {directory}", f"aclfile {directory}/users.acl"]
         configuration.write_text("\n".join([*common, *settings, ""]))
         command = [program(), str(configuration), *(["--sentinel"] if sentinel else [])]
+        environment = os.environ | (self.disk.environment if self.disk and not sentinel else {})
         with (directory / "log").open("wb") as log:
-            self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
 
     def stop(self) -> None:
         for process in self.processes.values():
@@ -216,7 +222,7 @@ def cluster_file(role: str = "producer", **more: Any) -> ClusterFile:
 
 
 @contextlib.contextmanager
-def running(home: Path, *, replicated: bool, **options: int) -> Iterator[Store]:
+def running(home: Path, *, replicated: bool, **options: Any) -> Iterator[Store]:
     """Run one server, or several with Sentinels, for the duration of the block. `Store` has the options."""
     store = Store(home, replicated, **options)
     try:
