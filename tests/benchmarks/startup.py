@@ -34,7 +34,7 @@ _SETTLE: Final = 15
 _KINDS: Final = {
     "RabbitMQ": r"beam\.smp|epmd|erl_child_setup|inet_gethost",
     "Valkey": r"valkey-server|redis-server",
-    "supervisord": r"bin/supervisord",
+    "supervisord": r"(bin/|common\.)supervisord",
     "Ansible": r"ansible-playbook|/python[\d.]*$",  # a module arrives on standard input
     "compiler": r"compileall",
     "the command": r"clusterkit\.entry",

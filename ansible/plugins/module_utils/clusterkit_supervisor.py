@@ -268,9 +268,9 @@ class Supervisor:
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-        program = str(Path(self._options["supervisor_bin"], "supervisord"))
+        python = str(Path(self._options["supervisor_bin"], "python3"))
         done = subprocess.run(
-            [program, "-c", str(self._layout.configuration)],
+            [python, "-P", "-m", "clusterkit.ops.common.supervisord", "-c", str(self._layout.configuration)],
             env=_clean_environment(self.home),
             cwd=self.home,
             stdin=subprocess.DEVNULL,
