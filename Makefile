@@ -63,10 +63,12 @@ mutants: .venv/.ready-dev ## Mutate the code that settles messages or gives a ve
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS= UPSTREAM=no].
 	$(call only,TESTS UPSTREAM)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python -m tests.tools.newest $(call yes,UPSTREAM,--upstream)
 
-bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= WORK= AGAINST= NOSTOCK=no REPEATS= QUICK=no WRITE=no JSON=no].
-	$(call only,BENCH WORK AGAINST NOSTOCK REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app .venv/bin/python -m tests.benchmarks \
+bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= WORK= DISK= STORES= PROCESSES= PEERS= AGAINST= NOSTOCK=no REPEATS= QUICK=no WRITE=no JSON=no].
+	$(call only,BENCH WORK DISK STORES PROCESSES PEERS AGAINST NOSTOCK REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app .venv/bin/python -m tests.benchmarks \
 	  $(call quoted,BENCH) $(addprefix --repeats ,$(call quoted,REPEATS)) \
 	  $(addprefix --work ,$(call quoted,WORK)) $(addprefix --against ,$(call quoted,AGAINST)) \
+	  $(addprefix --disk ,$(call quoted,DISK)) $(addprefix --stores ,$(call quoted,STORES)) \
+	  $(addprefix --processes ,$(call quoted,PROCESSES)) $(addprefix --peer ,$(call quoted,PEERS)) \
 	  $(call yes,JSON,--json) $(call yes,QUICK,--quick) $(call yes,WRITE,--write) $(call yes,NOSTOCK,--no-stock)
 
 bench-deploy: .venv/.ready-dev ## Measure deployments on labs of 4 and 16 hosts [HOSTS= WRITE=no JSON=no].

@@ -21,11 +21,14 @@ from clusterkit.ops.inventory import loader
 from clusterkit.runtime.util.suggest import did_you_mean
 from tests.benchmarks import commands, history, machine, replicas, report, scene, sizing, startup
 from tests.benchmarks.everyday import run as everyday
+from tests.benchmarks.everyday import tables, works
+from tests.benchmarks.everyday.systems import Setup
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
 from tests.benchmarks.soak import report as soak_report
 from tests.benchmarks.soak import run as soak
 from tests.benchmarks.soak.record import Record
+from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import (
     awaits,
     broker,
@@ -95,7 +98,11 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "bench", nargs="*", help=f"{', '.join(SEPARATE + SIZING)}, or any of {', '.join(WORKLOADS)} (default)"
     )
-    parser.add_argument("--work", action="append", choices=everyday.WORK, help="a workload of everyday")
+    parser.add_argument("--work", action="append", help="a workload of everyday, or a set of them")
+    parser.add_argument("--disk", type=float, help="milliseconds to add to each flush in everyday")
+    parser.add_argument("--stores", type=int, choices=(1, 3), help="the result stores of everyday [1]")
+    parser.add_argument("--processes", type=int, help="the prefork processes of everyday [2]")
+    parser.add_argument("--peer", action="append", help="compare only with this system, such as dramatiq")
     parser.add_argument("--against", type=Path, help="another checkout of the kit, to measure too")
     parser.add_argument("--no-stock", action="store_true", help="leave stock Celery out of everyday")
     parser.add_argument("--port-base", type=int, default=22_000, help="the first of 2,000 free ports")
@@ -115,6 +122,8 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     if separate and (len(options.bench) > 1 or options.write):
         parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
     _check_sizing(parser, options)
+    _check_everyday(parser, options)
+    _check_peers(parser, options)
     if ((options.work or options.no_stock) and separate != everyday.NAME) or (
         options.against and not separate
     ):
@@ -132,6 +141,27 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
+
+
+def _check_everyday(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    if options.bench != [everyday.NAME] and {options.disk, options.stores, options.processes} != {None}:
+        parser.error("DISK, STORES and PROCESSES need BENCH=everyday")
+    if options.disk is not None and not 0 <= options.disk <= 1_000:
+        parser.error(f"DISK has to be from 0 to 1000 milliseconds, not {options.disk:g}")
+    if options.processes is not None and options.processes < 1:
+        parser.error(f"PROCESSES has to be at least 1, not {options.processes}")
+    try:
+        options.works = works.select(options.work or works.USUAL)
+    except ValueError as error:
+        parser.error(str(error))
+
+
+def _check_peers(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    for name in (options.bench or WORKLOADS) if options.peer else ():
+        workload = WORKLOADS.get(name)
+        for peer in options.peer:
+            if not isinstance(workload, Workload) or len(workload.against([peer]).contenders) == 1:
+                parser.error(f"BENCH={name} has no peer {peer!r}")
 
 
 def _check_sizing(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
@@ -152,7 +182,8 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
             there = machine.describe(cluster, ROOT)
             for name in names:
                 progress.start(name)
-                table = WORKLOADS[name].run(place, repeats, progress.doing, quick=options.quick)
+                workload = WORKLOADS[name].against(options.peer) if options.peer else WORKLOADS[name]
+                table = workload.run(place, repeats, progress.doing, quick=options.quick)
                 found.append({"machine": there, **table.to_json()})
                 keep(found[-1], place.directory)
                 if options.write:
@@ -167,21 +198,22 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
 def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
     there = machine.hardware(ROOT)
+    chosen = {name: value for name in ("processes", "disk", "stores") if (value := getattr(options, name))}
+    setup = Setup(options.port_base, options.against, stock=not options.no_stock, **chosen)
+    there |= {
+        name: f"{value:g} ms per flush" if name == "disk" else str(value) for name, value in chosen.items()
+    }
     results: list[everyday.Result] = []
     if options.against:
         there["other checkout"] = machine.hardware(options.against)["kit"]
     found: dict[str, Any] = {"bench": everyday.NAME, "machine": there, "results": []}
     path = ROOT / ".cluster" / f"{time.strftime('%Y%m%d-%H%M%S')}-{everyday.NAME}.json"
+    path.parent.mkdir(exist_ok=True)
     with Progress("bench", [everyday.NAME], errors) as progress:
         progress.start(everyday.NAME)
+        repeats = 1 if options.quick else options.repeats
         for result in everyday.measure(
-            list(dict.fromkeys(options.work or everyday.USUAL)),
-            progress.doing,
-            against=options.against,
-            repeats=1 if options.quick else options.repeats,
-            port_base=options.port_base,
-            quick=options.quick,
-            stock=not options.no_stock,
+            options.works, setup, progress.doing, repeats=repeats, quick=options.quick
         ):
             results.append(result)
             found["results"].append(asdict(result))
@@ -189,7 +221,9 @@ def run_everyday(options: argparse.Namespace, console: Console, errors: Console)
     if options.json:
         console.print_json(json.dumps([found]))
     else:
-        console.out(everyday.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+        console.out(
+            tables.markdown(options.works, results), machine.measured(there), sep="\n\n", highlight=False
+        )
 
 
 def run_startup(options: argparse.Namespace, console: Console, errors: Console) -> None:

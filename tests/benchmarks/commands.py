@@ -32,7 +32,7 @@ def measure(against: Path | None, repeats: int, port_base: int) -> Results:
     results: Results = {}
     with (
         tempfile.TemporaryDirectory(prefix="bench-") as folder,
-        systems.started(Path(folder), against, port_base, rows=0, stock=False),
+        systems.started(Path(folder), systems.Setup(port_base, against, stock=False)),
     ):
         places = list(zip([ROOT, against or ROOT], sorted(Path(folder).glob("[01]/*")), strict=False))
         for name, words in _COMMANDS.items():

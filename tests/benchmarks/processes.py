@@ -47,6 +47,23 @@ def mebibytes(roots: Sequence[psutil.Process]) -> float:
     return total / 2**20
 
 
+def _reset_peaks(roots: Sequence[psutil.Process]) -> dict[int, float]:
+    """Reset the peak memory of ``roots`` and their descendants, and return their memory by process id."""
+    for process in _family(roots):
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{process.pid}/clear_refs").write_text("5", encoding="ascii")  # proc(5)
+    return _peaks(roots)
+
+
+def _peaks(roots: Sequence[psutil.Process]) -> dict[int, float]:
+    peaks = {}
+    for process in _family(roots):
+        with contextlib.suppress(OSError, IndexError):
+            status = Path(f"/proc/{process.pid}/status").read_text(encoding="utf-8")
+            peaks[process.pid] = int(status.partition("VmHWM:")[2].split()[0]) / 1_024
+    return peaks
+
+
 def _family(roots: Sequence[psutil.Process]) -> list[psutil.Process]:
     return list(dict.fromkeys(process for root in roots for process in (root, *_children(root))))
 
@@ -101,6 +118,8 @@ class Measured:
     answer: dict[str, Any]
     used: dict[str, float]
     """CPU seconds by group name."""
+    added: float = 0.0
+    """MiB by which the process and those in ``sized`` grew at their peaks."""
 
 
 class Watch:
@@ -122,13 +141,14 @@ def in_turn(  # noqa: PLR0913
     log: Path,
     itself: str = "",
     *,
-    settle: Callable[[], None] = lambda: None,
+    settle: Callable[[bool], None] = lambda _: None,
+    sized: Sequence[psutil.Process] = (),
     longest: float = _LONGEST,
 ) -> Measured:
     """Run a `benchwork` process, and measure it and the watched processes after its warm-up.
 
     ``itself`` is the group name under which the process and its descendants are reported. ``settle`` is
-    called before each reading of the CPU time.
+    called before each reading of the CPU time, with whether the work is done.
 
     Raises:
         MeasureError: The process failed, or took more than ``longest`` seconds.
@@ -141,12 +161,14 @@ def in_turn(  # noqa: PLR0913
     too_long.start()
     try:
         _expect(process, command, log)
-        settle()
+        settle(False)
+        before = _reset_peaks([process, *sized])
         watch = Watch({**watched, itself: [process]} if itself else watched)
         _go(process)
         answer = _expect(process, command, log)
-        settle()
+        settle(True)
         used = watch.used()
+        added = sum(peak - before.get(pid, 0) for pid, peak in _peaks([process, *sized]).items())
         with contextlib.suppress(BrokenPipeError):
             _go(process)
         if process.wait():
@@ -157,7 +179,7 @@ def in_turn(  # noqa: PLR0913
             process.stdin.close()
         process.stdout.close()
         end(process)
-    return Measured(json.loads(answer), used)
+    return Measured(json.loads(answer), used, added)
 
 
 @contextlib.contextmanager

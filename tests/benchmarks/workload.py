@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
 
 from tests.benchmarks import samples
 from tests.benchmarks.samples import Pair, Sample, Table
@@ -38,6 +38,12 @@ class Workload:
         """Return the row names."""
         del quick
         return [contender.name for contender in self.contenders]
+
+    def against(self, peers: Collection[str]) -> Workload:
+        """Return the workload with only the reference, and the systems whose first word is in ``peers``."""
+        reference, *others = self.contenders
+        chosen = [other for other in others if other.name.split()[0].rstrip(",") in peers]
+        return replace(self, contenders=(reference, *chosen))
 
     def run(self, scene: Scene, repeats: int, log: Callable[[str], None], *, quick: bool) -> Table:
         """Measure each pair ``repeats`` times, or each system once if ``quick``.

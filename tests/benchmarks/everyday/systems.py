@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
+import shlex
 import shutil
 import subprocess
 import sys
@@ -11,7 +13,7 @@ import time
 import xmlrpc.client
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,13 +24,14 @@ from supervisor.xmlrpc import SupervisorTransport
 
 from tests.benchmarks.processes import MeasureError, running
 from tests.benchmarks.scene import ROOT
+from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
 from tests.support.servers.postgres import VERSIONS, postgres
+from tests.support.servers.slowdisk import SlowDisk
 
 KIT, STOCK, OTHER = "clusterkit", "stock Celery", "other checkout"
-#: A pool, and the name of its node and its queue.
-GEVENT: Final = "gevent"
-_GREENLETS: Final = 10
+#: The slots of a node whose tasks share a process.
+_SLOTS: Final = 10
 _APP: Final = Path(__file__).parent / "app"
 #: The name of the cluster in each checkout.
 _CLUSTER: Final = "everyday"
@@ -43,6 +46,28 @@ Groups = dict[str, list[psutil.Process]]
 
 
 @dataclass(frozen=True)
+class Setup:
+    """The systems to start."""
+
+    port_base: int
+    against: Path | None = None
+    """Another checkout to deploy."""
+    stock: bool = True
+    processes: int = 2
+    """Of the prefork node."""
+    disk: float = 0.0
+    """Milliseconds to add to each flush of a cluster."""
+    stores: int = 1
+    """More than one are an existing store with replicas, because a local cluster has a single host."""
+    rows: int = 0
+    """Of the database. Without any, there is no database and no Django node."""
+    pools: tuple[str, ...] = ()
+    """Those that get a node and a queue of their name."""
+    exports: bool = False
+    """Whether a producer needs `celery.env`."""
+
+
+@dataclass(frozen=True)
 class System:
     """A running system, and the interpreter and variables of its producer."""
 
@@ -51,6 +76,8 @@ class System:
     environment: dict[str, str]
     processes: Groups
     """By kind. The group `all` covers every process of the system, with the others' too."""
+    exported: dict[str, str]
+    """The variables of a producer without the library."""
 
 
 @dataclass(frozen=True)
@@ -58,10 +85,11 @@ class _Shared:
     """What all systems have in common."""
 
     folder: Path
-    django: dict[str, str]
+    setup: Setup
+    disk: SlowDisk | None = None
+    django: dict[str, str] = field(default_factory=dict)
     """The variables of the Django node. Empty if there is none."""
-    database: list[psutil.Process]
-    has_gevent: bool = False
+    database: list[psutil.Process] = field(default_factory=list)
 
     @property
     def variables(self) -> dict[str, str]:
@@ -78,40 +106,50 @@ class _Shared:
 
 
 @contextlib.contextmanager
-def started(  # noqa: PLR0913
-    folder: Path, against: Path | None, port_base: int, rows: int, *, stock: bool = True, gevent: bool = False
-) -> Iterator[list[System]]:
-    """Run all systems for the duration of the block. With ``rows``, they have a database with that many."""
+def started(folder: Path, setup: Setup) -> Iterator[list[System]]:
+    """Run all systems for the duration of the block."""
+    if setup.disk and (os.geteuid() or not shutil.which("cc")):
+        raise MeasureError("DISK needs root, for a mount namespace, and a C compiler")
     shutil.copytree(_APP, folder / "app", ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "runs").touch()
-    checkouts = {KIT: ROOT} | ({OTHER: against} if against else {})
+    checkouts = {KIT: ROOT} | ({OTHER: setup.against} if setup.against else {})
+    shared = _Shared(folder, setup, SlowDisk(folder) if setup.disk else None)
     with contextlib.ExitStack() as stack:
-        shared = stack.enter_context(_with_database(folder, rows)) if rows else _Shared(folder, {}, [])
-        shared = replace(shared, has_gevent=gevent)
-        inventories = [
-            _inventory(folder / str(number) / _CLUSTER, checkout, port_base + 1_000 * number, shared)
-            for number, checkout in enumerate(checkouts.values())
-        ]
-        for checkout, inventory in zip(checkouts.values(), inventories, strict=True):
-            stack.callback(_clusterkit, checkout, inventory, "destroy", "--yes")
+        if setup.rows:
+            shared = stack.enter_context(_with_database(shared))
+        clusters = []
+        for number, (name, checkout) in enumerate(checkouts.items()):
+            own = folder / str(number)
+            url, stores = (
+                stack.enter_context(_replicated_store(own, shared)) if setup.stores > 1 else ("", [])
+            )
+            inventory = _inventory(own / _CLUSTER, setup.port_base + 1_000 * number, shared, url)
+            kept = ["--keep-servers"] if stores else []  # Ctrl-C has already stopped them
+            stack.callback(_clusterkit, checkout, inventory, "cluster", "destroy", "--yes", *kept)
+            clusters.append((name, checkout, inventory, stores))
         with ThreadPoolExecutor() as threads:
-            list(threads.map(_clusterkit, checkouts.values(), inventories, ["up"] * len(inventories)))
-        kit, *others = (_deployed(name, checkout, shared) for name, checkout in checkouts.items())
-        yield [kit, *([stack.enter_context(_stock(kit, shared))] if stock else []), *others]
+            kit, *others = threads.map(lambda cluster: _deploy(*cluster, shared=shared), clusters)
+        if shared.disk:
+            shared.disk.delay(setup.disk)
+            stack.callback(shared.disk.delay, 0)
+        yield [kit, *([stack.enter_context(_stock(kit, shared))] if setup.stock else []), *others]
 
 
 @contextlib.contextmanager
-def _with_database(folder: Path, rows: int) -> Iterator[_Shared]:
+def _with_database(shared: _Shared) -> Iterator[_Shared]:
+    rows = shared.setup.rows
     if not VERSIONS.exists():
         raise MeasureError("the workload `django` needs PostgreSQL: apt-get install postgresql")
     with postgres(password="everyday") as server:
         with psycopg.connect(server.url, autocommit=True) as admin:
             admin.execute("CREATE TABLE everyday_item (id integer PRIMARY KEY, value integer)")
             admin.execute(f"INSERT INTO everyday_item SELECT n, n + 1 FROM generate_series(0, {rows}) n")
-        yield _Shared(folder, {"EVERYDAY_DATABASE_PORT": str(server.port)}, [psutil.Process(server.pid)])
+        variables = {"EVERYDAY_DATABASE_PORT": str(server.port)}
+        yield replace(shared, django=variables, database=[psutil.Process(server.pid)])
 
 
-def _inventory(directory: Path, checkout: Path, port_base: int, shared: _Shared) -> Path:
+def _inventory(directory: Path, port_base: int, shared: _Shared, store_url: str) -> Path:
+    processes = shared.setup.processes
     settings: dict[str, Any] = {
         "celery_app": "everydayapp:app",
         "app_source": str(shared.folder / "app"),
@@ -120,25 +158,57 @@ def _inventory(directory: Path, checkout: Path, port_base: int, shared: _Shared)
         "environment": shared.variables,
         "queues": {"default": {}, "django": {}},
         "worker_nodes": [
-            {"name": name, "queues": [name], "concurrency": 2, "environment": variables}
+            {"name": name, "queues": [name], "concurrency": processes, "environment": variables}
             for name, variables in shared.nodes.items()
         ],
     }
     if not shared.django:
-        settings["worker_nodes"] = [{"name": "default", "queues": ["default", "django"], "concurrency": 2}]
-    if shared.has_gevent:
-        settings["queues"][GEVENT] = {}
+        settings["worker_nodes"] = [
+            {"name": "default", "queues": ["default", "django"], "concurrency": processes}
+        ]
+    for pool in shared.setup.pools:
+        settings["queues"][pool] = {}
         settings["worker_nodes"].append(
-            {"name": GEVENT, "queues": [GEVENT], "pool": GEVENT, "concurrency": _GREENLETS}
+            {"name": pool, "queues": [pool], "pool": pool, "concurrency": _slots(pool)}
         )
     (directory / "group_vars").mkdir(parents=True)
+    hosts = yaml.safe_load((ROOT / "deploy/clusters/local/hosts.yml").read_text(encoding="utf-8"))
+    if store_url:
+        del hosts["all"]["children"]["results"]
+        settings["result_url"] = {"file": "secrets.yml"}
+        (directory / "secrets.yml").touch(0o600)
+        (directory / "secrets.yml").write_text(yaml.safe_dump({"result_url": store_url}), encoding="utf-8")
+    (directory / "hosts.yml").write_text(yaml.safe_dump(hosts), encoding="utf-8")
     (directory / "group_vars" / "all.yml").write_text(yaml.safe_dump(settings), encoding="utf-8")
-    shutil.copy(ROOT / "deploy" / "clusters" / "local" / "hosts.yml", directory)
     return directory
 
 
-def _clusterkit(checkout: Path, inventory: Path, *words: str) -> None:
-    command = [str(checkout / "clusterkit"), "cluster", *words, "--cluster", str(inventory)]
+def _slots(pool: str) -> int:
+    return 1 if pool == "solo" else _SLOTS
+
+
+@contextlib.contextmanager
+def _replicated_store(folder: Path, shared: _Shared) -> Iterator[tuple[str, list[psutil.Process]]]:
+    """Run a master and its replicas, which flush as a cluster's own do. Yield its URL and the servers."""
+    ports, password = free_ports(shared.setup.stores), secrets.token_hex(16)
+    commands = []
+    for port in ports:
+        (directory := folder / f"store-{port}").mkdir(parents=True)
+        settings = {"bind": "127.0.0.1", "port": port, "dir": directory, "save": ""}
+        settings |= {"appendonly": "yes", "appendfsync": "always", "repl-diskless-sync-delay": 0}
+        settings |= {"requirepass": password, "masterauth": password}
+        options = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
+        master = ["--replicaof", "127.0.0.1", str(ports[0])] if port != ports[0] else []
+        commands.append([testservers.programs().valkey, *options, *master])
+    environment = _ENVIRONMENT | (shared.disk.environment if shared.disk else {})
+    with running(commands, [environment] * len(ports), folder / "stores.log") as servers:
+        _wait_for(folder / "stores.log", "Synchronization with replica", len(ports) - 1)
+        yield f"redis://:{password}@127.0.0.1:{ports[0]}/0", servers
+
+
+def _clusterkit(checkout: Path, inventory: Path, *words: str, disk: SlowDisk | None = None) -> None:
+    command = [str(checkout / "clusterkit"), *words, "--cluster", str(inventory)]
+    command = disk.command(command) if disk else command
     done = subprocess.run(
         command, cwd=checkout, env=_ENVIRONMENT, capture_output=True, text=True, check=False
     )
@@ -146,7 +216,10 @@ def _clusterkit(checkout: Path, inventory: Path, *words: str) -> None:
         raise MeasureError(f"{' '.join(command)} failed:\n{done.stdout}\n{done.stderr}")
 
 
-def _deployed(name: str, checkout: Path, shared: _Shared) -> System:
+def _deploy(
+    name: str, checkout: Path, inventory: Path, stores: list[psutil.Process], *, shared: _Shared
+) -> System:
+    _clusterkit(checkout, inventory, "cluster", "up", disk=shared.disk)
     home = checkout / ".cluster" / _CLUSTER
     transport = SupervisorTransport(None, None, f"unix://{home / 'supervisor' / 'supervisor.sock'}")
     supervisor: Any = xmlrpc.client.ServerProxy("http://localhost", transport).supervisor
@@ -156,16 +229,32 @@ def _deployed(name: str, checkout: Path, shared: _Shared) -> System:
         if process["pid"]
     }
     processes = {
-        "all": [psutil.Process(supervisor.getPID()), *shared.database],
+        "all": [psutil.Process(supervisor.getPID()), *stores, *shared.database],
         "RabbitMQ": [services["rabbitmq"]],
-        "Valkey": [services["valkey"]],
+        "Valkey": stores or [services["valkey"]],
         "workers": [process for service, process in services.items() if service.startswith("worker-")],
         "Flower": [services["flower"]],
         "PostgreSQL": shared.database,
     }
     transport.close()
-    environment = shared.environment | {"CLUSTERKIT_CONFIG": str(home / "client.json")}
-    return System(name, home / "releases" / "current" / "venv" / "bin" / "python", environment, processes)
+    if shared.disk and not all(map(shared.disk.serves, [*processes["RabbitMQ"], *processes["Valkey"]])):
+        raise MeasureError(
+            f"the servers of {checkout} are not on the slow disk; destroy its cluster {_CLUSTER}"
+        )
+    submit = [str(checkout / ".venv/bin/clusterkit"), "submit", "--cluster", str(inventory), "--no-wait"]
+    variables = {"CLUSTERKIT_CONFIG": str(home / "client.json"), "EVERYDAY_COMMAND": shlex.join(submit)}
+    exported = _export(checkout, inventory, shared) if shared.setup.exports else {}
+    python = home / "releases" / "current" / "venv" / "bin" / "python"
+    return System(name, python, shared.environment | variables, processes, exported)
+
+
+def _export(checkout: Path, inventory: Path, shared: _Shared) -> dict[str, str]:
+    folder = inventory.parent / "export"
+    _clusterkit(checkout, inventory, "producer", "export", "client", str(folder))
+    lines = (folder / "celery.env").read_text(encoding="utf-8").splitlines()
+    exported = dict(line.split("=", 1) for line in lines)
+    path = os.pathsep.join([shared.environment["PYTHONPATH"], exported["PYTHONPATH"]])
+    return shared.environment | exported | {"PYTHONPATH": path}
 
 
 @contextlib.contextmanager
@@ -184,12 +273,14 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
         "",
     ]
     celery = ["-m", "celery", "--app", "everydayapp:app"]
-    worker = [str(kit.python), *celery, "worker", "--concurrency", "2", "--task-events", "--loglevel", "INFO"]
+    worker = [str(kit.python), *celery, "worker", "--task-events", "--loglevel", "INFO"]
+    worker += ["--concurrency", str(shared.setup.processes)]
+    environment["EVERYDAY_COMMAND"] = shlex.join([str(kit.python), *celery, "call"])
     commands = [[*worker, "--queues", name, "--hostname", f"{name}@stock"] for name in shared.nodes]
     environments = [environment | variables for variables in shared.nodes.values()]
-    if shared.has_gevent:
-        pool = ["--pool", GEVENT, "--concurrency", str(_GREENLETS)]
-        commands.append([*worker, *pool, "--queues", GEVENT, "--hostname", f"{GEVENT}@stock"])
+    for pool in shared.setup.pools:
+        options = ["--pool", "threads" if pool == "asyncio" else pool, "--concurrency", str(_slots(pool))]
+        commands.append([*worker, *options, "--queues", pool, "--hostname", f"{pool}@stock"])
         environments.append(environment)
     commands.append([sys.executable, *celery, "flower", "--address=127.0.0.1", f"--port={flower_port}"])
     commands[-1].append("--basic-auth=stock:stock")  # its API needs a login
@@ -207,12 +298,12 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
                 "Flower": [flower],
                 "PostgreSQL": shared.database,
             }
-            yield System(STOCK, kit.python, environment, processes)
+            yield System(STOCK, kit.python, environment, processes, environment)
 
 
 def _wait_for(log: Path, text: str, times: int) -> None:
     deadline = time.monotonic() + _START_TIMEOUT
     while (written := log.read_text(errors="replace")).count(text) < times:
         if time.monotonic() > deadline:
-            raise MeasureError(f"stock Celery did not start; its log lacks {text!r}:\n{written[-3_000:]}")
+            raise MeasureError(f"a process did not start; {log.name} lacks {text!r}:\n{written[-3_000:]}")
         time.sleep(0.2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks.__main__ import WORKLOADS
-from tests.benchmarks.everyday.run import USUAL
+from tests.benchmarks.everyday.works import SETS, USUAL
 from tests.support.commands import checkout
 from tests.support.harness import PORT_BASE, ROOT, processes_of
 
@@ -36,12 +37,21 @@ def test_every_workload_runs_on_every_system_and_leaves_no_processes(clone: Path
     assert [process.name() for process in processes_of(clone / ".cluster/bench")] == []
 
 
-def test_everyday_runs_and_verifies_every_workload_on_both_systems() -> None:
+@pytest.mark.parametrize(
+    ("options", "works"),
+    [("", USUAL), ("--work matrix --work naps --disk 1 --stores 3", SETS["matrix"] + SETS["naps"])],
+    ids=["usual", "matrix"],
+)
+def test_everyday_runs_and_verifies_every_workload_on_both_systems(options: str, works: list[str]) -> None:
+    if "--disk" in options and os.geteuid():
+        pytest.skip("a slow disk needs root")
     # `make bench` has no variable for the ports.
     module = "PYTHONPATH=tests/benchmarks/app .venv/bin/python -m tests.benchmarks"
-    output = checkout.succeed(ROOT, f"{module} everyday --quick --json --port-base {PORT_BASE + 2_000}")
+    output = checkout.succeed(
+        ROOT, f"{module} everyday {options} --quick --json --port-base {PORT_BASE + 2_000}"
+    )
     (found,) = json.loads(output)
     assert [(result["work"], result["system"]) for result in found["results"]] == [
-        (work, system) for work in USUAL for system in ("clusterkit", "stock Celery")
+        (work, system) for work in works for system in ("clusterkit", "stock Celery")
     ]
     assert all(result["seconds"] and result["cpu"]["workers"] for result in found["results"])

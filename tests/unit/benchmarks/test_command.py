@@ -23,6 +23,13 @@ from tests.benchmarks.processes import MeasureError
         (["replicas", "--quick", "--write"], "either QUICK or WRITE"),
         (["soak", "--repeats", "2"], "takes no REPEATS"),
         (["drain", "--work", "chord"], "WORK, NOSTOCK and AGAINST need BENCH=everyday"),
+        (["drain", "--disk", "5"], "DISK, STORES and PROCESSES need BENCH=everyday"),
+        (["everyday", "--disk", "-1"], "DISK has to be from 0 to 1000 milliseconds, not -1"),
+        (["everyday", "--processes", "0"], "PROCESSES has to be at least 1, not 0"),
+        (["everyday", "--work", "chrod-gevent"], "no workload 'chrod'. Did you mean 'chord'"),
+        (["everyday", "--work", "chord-bulk"], "'chord' cannot be sent by `submit_many`"),
+        (["everyday", "--work", "async-gevent"], "'async' cannot run on gevent"),
+        (["sleep", "broker", "--peer", "dramatiq"], "BENCH=broker has no peer 'dramatiq'"),
         (["everyday", "--against", "/"], "AGAINST has to be another checkout of the kit, not /"),
     ],
 )
@@ -37,6 +44,14 @@ def test_rejects_invalid_arguments(
 def test_accepts_every_benchmark_name() -> None:
     assert read_options([*WORKLOADS, "--repeats", "1"]).bench == list(WORKLOADS)
     assert read_options([]).bench == []
+
+
+def test_selects_the_systems_of_a_peer() -> None:
+    assert WORKLOADS["drain"].against(["dramatiq"]).names(quick=False) == [
+        "kit",
+        "dramatiq",
+        "dramatiq, tuned",
+    ]
 
 
 def test_results_are_written_only_for_committed_code(tmp_path: Path) -> None:

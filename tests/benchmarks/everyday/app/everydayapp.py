@@ -1,4 +1,4 @@
-"""The app of the benchmark `everyday`: ordinary Celery code, which does not mention clusterkit.
+"""The app of the benchmark `everyday`: ordinary Celery code, which does not import clusterkit.
 
 Each run of a task appends its number to the file `$EVERYDAY_RUNS`. With `$EVERYDAY_DATABASE_PORT`, this
 module is also the settings of a Django project.
@@ -6,8 +6,10 @@ module is also the settings of a Django project.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import os
+import time
 from typing import Any
 
 from celery import Celery
@@ -31,6 +33,7 @@ if port := os.environ.get("EVERYDAY_DATABASE_PORT"):
 RECORD = 8
 app = Celery("everyday", broker=os.environ.get("EVERYDAY_VALKEY"), backend=os.environ.get("EVERYDAY_VALKEY"))
 app.conf.task_default_queue = "default"
+app.conf.clusterkit_callables = [__name__]
 logger = get_task_logger(__name__)
 
 
@@ -63,6 +66,64 @@ def increment(number: int) -> int:
     return number + 1
 
 
+@app.task(name="nap")
+def nap(number: int) -> int:
+    time.sleep(0.01)
+    _record(number)
+    return number + 1
+
+
+@app.task(name="count_rows")
+def count_rows(number: int, rows: list[Any]) -> int:
+    _record(number)
+    return number + len(rows)
+
+
+@functools.cache
+def rows_of(size: int) -> list[dict[str, Any]]:
+    """Return order lines whose JSON has about ``size`` bytes."""
+    return [
+        {
+            "sku": f"{n * 7_919 % 10**8:08d}",
+            "note": "Größe M, gift wrap",
+            "tags": ["sale", n % 7],
+            "net": 12.5,
+        }
+        for n in range(size // 100)
+    ]
+
+
+@app.task(name="list_rows")
+def list_rows(number: int, size: int) -> list[Any]:
+    _record(number)
+    return [number, rows_of(size)]
+
+
+@app.task(name="coroutine")
+async def coroutine(number: int) -> int:
+    await asyncio.sleep(0)
+    _record(number)
+    return number + 1
+
+
+@app.task(name="run_coroutine")
+def run_coroutine(number: int) -> int:
+    """Stand in for `coroutine` on stock Celery, which cannot run it."""
+    return int(asyncio.run(coroutine.run(number)))
+
+
+@app.task(name="limited", clusterkit_concurrency_limit=2, clusterkit_concurrency_key="{tenant}")
+def limited(number: int, tenant: int) -> int:
+    del tenant
+    _record(number)
+    return number + 1
+
+
+def call(name: str, arguments: list[Any]) -> Any:
+    """Call the function of the task ``name``, for the executor."""
+    return app.tasks[name].run(*arguments)
+
+
 @app.task(name="total")
 def total(numbers: list[int]) -> list[int]:
     """Return the length of ``numbers``, and a sum that depends on their order."""
@@ -85,8 +146,8 @@ def fail(number: int) -> None:
 
 
 @app.task(name="log")
-def log(number: int) -> int:
-    for line in range(10):
+def log(number: int, lines: int) -> int:
+    for line in range(lines):
         logger.info("step %d of order %d is done", line, number)
     _record(number)
     return number + 1
