@@ -15,13 +15,15 @@ def patch_log_formats() -> None:
 
 
 def _format_message(formatter: logging.Formatter, record: logging.LogRecord) -> str:
-    task = get_current_worker_task()
     # A task that is called as a function has no ID of its own.
-    if task and formatter._fmt == DEFAULT_TASK_LOG_FMT and vars(record).get("task_id", "") is None:
+    lacks_id = getattr(record, "task_id", "") is None and formatter._fmt == DEFAULT_TASK_LOG_FMT
+    # The tracer's messages name their task.
+    lacks_task = formatter._fmt == DEFAULT_PROCESS_LOG_FMT and record.name != "celery.app.trace"
+    task = get_current_worker_task() if lacks_id or lacks_task else None  # takes a tenth of a line's time
+    if task and lacks_id:
         record.task_id = task.request.id
     line = logging.Formatter.formatMessage(formatter, record)
-    # The tracer's messages name their task.
-    if task and formatter._fmt == DEFAULT_PROCESS_LOG_FMT and record.name != "celery.app.trace":
+    if task and lacks_task:
         prefix, _, message = line.partition("] ")
         return f"{prefix}] {task.name}[{task.request.id}]: {message}"
     return line

@@ -48,6 +48,8 @@ class _Line(NamedTuple):
     """The line is printed text whose newline has not been written yet."""
 
 
+#: Skips the constructor of a named tuple, which is Python code.
+_new: Final = tuple.__new__
 Lines = deque[_Line]
 current: Final[ContextVar[Lines | None]] = ContextVar("clusterkit_log_lines", default=None)
 _attached_in: set[int] = set()
@@ -90,7 +92,7 @@ def _format(
         lines.pop()
     if is_stock:
         message = f"{record.message}\n{record.exc_text}" if record.exc_text else record.message
-        lines.append(_Line(record.created, record.levelname, message[-_LONGEST:]))
+        lines.append(_new(_Line, (record.created, record.levelname, message[-_LONGEST:], False)))
     else:
         lines.append(_Line(record.created, "", written[-_LONGEST:]))
     return written
