@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: Removes what JSON changes on the way to the worker: tuples become lists, and numeric keys become strings.
 _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
 #: How Celery ends a text that it has cut: perhaps within a string, then with dots and the open brackets.
-_CUT: Final = re.compile(r"(?:\.\.\.'*, )?\.\.\.[\])}',]*[\])}]")
+_CUT: Final = re.compile(r"(?:\.\.\.'*[\])}]*, )?\.\.\.[\])}',]*[\])}]")
 #: Celery cuts a string after a word, so its text can be this many characters below the limit.
 _LONGEST_WORD: Final = 64
 
@@ -50,7 +50,8 @@ def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> st
             for piece in _pieces(value, limit):
                 if len(start := start + piece) > limit + _LONGEST_WORD:
                     break
-        if start.translate(_PUNCTUATION).startswith(shown[:cut].translate(_PUNCTUATION)):
+        before = shown[:cut].removesuffix(", ")  # Celery also writes that between a key and the dots
+        if start.translate(_PUNCTUATION).startswith(before.translate(_PUNCTUATION)):
             return None
     from celery.utils.saferepr import saferepr  # noqa: PLC0415 - every command imports this module
 
