@@ -322,7 +322,7 @@ class Consumer(Lifecycle):
             wire.Splitter(
                 self.task_consumer, self.acks, self.batches.short_task, self.batches.submit, state.revoked
             )
-        elif self.acks and self.hub and not self.pool.uses_semaphore:  # threads or asyncio
+        elif self.acks and not self.pool.uses_semaphore:
             wire.Splitter(self.task_consumer, self.acks, self.app.tasks.get, wire.dispatch, ())
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
         probes.status.report(probes.READY)

@@ -76,6 +76,23 @@ def test_sends_events_in_order(producers: list[Producer]) -> None:
     wait_for(lambda: producers[0].sent == [f"task-{number}" for number in range(100)])
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"timestamp": 5.0}, {"blind": True}, {"retry": True, "retry_policy": {}}, {"Event": dict}]
+)
+def test_an_event_has_the_fields_of_celerys(options: dict[str, Any], producers: list[Producer]) -> None:
+    if "Event" in options:
+        options = {"Event": lambda kind, **fields: {"type": kind, "timestamp": 0, **fields, "own": True}}
+    stock = EventDispatcher(app=Celery(broker="memory://", set_as_current=False), hostname="io@h1")
+    sent: list[dict[str, Any]] = []
+    stock._publish = lambda event, *_, **__: sent.append(event)
+    stock.send("task-started", uuid="1", **options)
+    with one_flush() as sender:
+        sender.send("task-started", uuid="1", **options)
+        ((event, _),) = sender.waiting
+    assert event == sent[0] | {"timestamp": options.get("timestamp", event["timestamp"])}
+    wait_for(lambda: producers[-1].sent == ["task-started"])
+
+
 @contextlib.contextmanager
 def one_flush() -> Iterator[GreenDispatcher]:
     """Yield a dispatcher whose flush delay lasts until the end of the block."""

@@ -70,6 +70,15 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
     #: The fields of `task-received` for the message that is arriving. Celery's strategy omits some.
     arriving: dict[str, Any] | None = None
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._update_common_fields()
+
+    def _update_common_fields(self) -> None:
+        self._common = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid}
+        #: The fields that all events have, as JSON without braces.
+        self.common_fields = str(json.dumps(self._common)[1:-1])
+
     def _completed(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Return an event's ``fields`` with those that the task history needs."""
         if kind == "task-received" and self.arriving and attempts.FIELD not in fields:
@@ -114,12 +123,6 @@ class BufferedDispatcher(_Dispatcher):
         #: objects with commas between them. One list keeps them in order: Flower shows RETRY for a task whose
         #: retry event arrives after its success.
         self.task_events: list[dict[str, Any] | str] = self._group_buffer["task"]
-        self._update_common_fields()
-
-    def _update_common_fields(self) -> None:
-        self._common = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid}
-        #: The fields that all events have, as JSON without braces.
-        self.common_fields = str(json.dumps(self._common)[1:-1])
 
     def send(self, type: str, *args: Any, **fields: Any) -> Any:  # noqa: A002 - Celery's name
         """Buffer a task event, with less CPU time than Celery needs. Send any other event at once."""
@@ -200,16 +203,20 @@ class GreenDispatcher(_Dispatcher):
 
     def send(self, type: str, blind: bool = False, **fields: Any) -> None:  # noqa: A002, FBT001, FBT002
         """Queue an event and return at once."""
-        for option in ("utcoffset", "retry", "retry_policy"):
-            fields.pop(option, None)
-        make = fields.pop("Event", celery_event.Event)
         if not self.enabled or (self.groups and celery_event.group_from(type) not in self.groups):
             return
-        fields = self._completed(type, fields)
+        if not self.waiting:  # daylight saving time changes the offset
+            self._update_common_fields()
         clock = None if blind else self.clock.forward()
-        event = make(type, hostname=self.hostname, utcoffset=utcoffset(), pid=self.pid, clock=clock, **fields)
+        event = {**self._common, "clock": clock, "timestamp": time.time(), **self._completed(type, fields)}
+        if _SEND_OPTIONS.isdisjoint(fields):
+            event["type"] = type
+        else:
+            own = {name: value for name, value in event.items() if name not in _SEND_OPTIONS}
+            event = fields.get("Event", celery_event.Event)(type, **own, utcoffset=utcoffset())
         self.waiting.append((event, type.replace("-", ".")))
-        self._wake.set()
+        if not self._wake.is_set():  # setting it takes a lock
+            self._wake.set()
         if self._sender is None:
             self._start_sender()
 

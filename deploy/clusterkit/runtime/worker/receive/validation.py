@@ -92,6 +92,9 @@ def _text(value: Any) -> str:
     return ""
 
 
+_optional_text: Final = _none_or(_text)
+
+
 def _id(value: Any) -> str:
     problem = _text(value)
     if problem or 0 < len(value) <= MAX_ID_BYTES / 4 or 0 < len(value.encode()) <= MAX_ID_BYTES:
@@ -118,6 +121,8 @@ def _seconds(value: Any) -> str:
 def _limits(value: Any) -> str:
     if not isinstance(value, (list, tuple)) or len(value) != len(("hard", "soft")):
         return "must be [hard, soft]"
+    if value[0] is None and value[1] is None:
+        return ""
     problems = [_none_or(_seconds)(limit) for limit in value]
     return next((f"[hard, soft] {problem}" for problem in problems if problem), "")
 
@@ -146,7 +151,7 @@ def _bool(value: Any) -> str:
 def _object(value: Any) -> str:
     if not isinstance(value, dict):
         return f"must be an object, not {_kind(value)}"
-    return "" if all(not _text(key) for key in value) else "must be an object whose names are text"
+    return "must be an object whose names are text" if any(map(_text, value)) else ""
 
 
 def _list(value: Any) -> str:
@@ -220,18 +225,18 @@ _SIGNATURES: Final = _empty_or(_list_of(_signature))
 FIELDS: Final[dict[str, _Rule]] = {
     "task": lambda value: _text(value) or ("" if value else "must not be empty"),
     "id": _id,
-    "root_id": _none_or(_text),
-    "parent_id": _none_or(_text),
-    "group": _none_or(_text),
-    "taskset": _none_or(_text),
+    "root_id": _optional_text,
+    "parent_id": _optional_text,
+    "group": _optional_text,
+    "taskset": _optional_text,
     "group_index": _none_or(_number),
-    "lang": _none_or(_text),
-    "meth": _none_or(_text),
-    "shadow": _none_or(_text),
-    "origin": _none_or(_text),
-    "argsrepr": _none_or(_text),
-    "kwargsrepr": _none_or(_text),
-    "compression": _none_or(_text),
+    "lang": _optional_text,
+    "meth": _optional_text,
+    "shadow": _optional_text,
+    "origin": _optional_text,
+    "argsrepr": _optional_text,
+    "kwargsrepr": _optional_text,
+    "compression": _optional_text,
     "eta": _none_or(_time),
     "expires": _none_or(_expiry),
     "utc": _none_or(_bool),
@@ -255,9 +260,9 @@ FIELDS: Final[dict[str, _Rule]] = {
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),
-    RELEASE: _none_or(_text),
-    ENTRY: _none_or(_text),
-    parameters.HEADER: _none_or(_text),
+    RELEASE: _optional_text,
+    ENTRY: _optional_text,
+    parameters.HEADER: _optional_text,
     custom_properties.HEADER: _none_or(custom_properties.problem),
 }
 #: Request fields that the worker sets, and that the body's third part would overwrite.
@@ -403,6 +408,8 @@ def _check_protocol_2(body: Any) -> None:
 def _first_problem(rules: Mapping[str, _Rule], values: Mapping[Any, Any]) -> str:
     for name, value in values.items():
         rule = rules.get(name)
+        if rule is _optional_text and (value is None or (type(value) is str and value.isascii())):
+            continue  # most headers
         if rule is None:
             if _text(name):
                 return "names must be text"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from types import SimpleNamespace
 from typing import Any
@@ -81,6 +82,23 @@ def test_dispatches_split_and_parsed_messages_in_order() -> None:
         broker.sendall(data)
         wire.read_messages(channel.connection, None)
     assert list(map(content, found)) == list(map(content, read(data, split=False)))
+
+
+@pytest.mark.parametrize("chunk", [7, 150, 400, 50_000])
+def test_the_loop_of_a_green_pool_gets_every_message_in_order(chunk: int) -> None:
+    data = b"".join(HEARTBEAT[: 8 * (tag == 6)] + frames(call(), tag, again=tag == 3) for tag in range(1, 9))
+    found: list[Any] = []
+    with connected() as (broker, channel):
+        channel.callbacks = {"tasks": found.append}
+        consumer = SimpleNamespace(channel=channel, _receive_callback=found.append, accept=None)
+        wire.Splitter(consumer, wire.Acks(print), {"short": "task"}.get, lambda *new: found.extend(new), ())
+        for at in range(0, len(data), chunk):
+            broker.sendall(data[at : at + chunk])
+            with contextlib.suppress(TimeoutError):
+                while True:
+                    wire._drain_events(channel.connection, 0)
+    assert list(map(content, found)) == list(map(content, read(data, split=False)))
+    assert chunk < len(data) or wire.Delivery in map(type, found)
 
 
 def test_takes_a_message_that_arrives_in_two_parts() -> None:
