@@ -33,6 +33,7 @@ from tests.benchmarks.workloads import (
     awaits,
     broker,
     calls,
+    collect,
     cpu,
     cpumap,
     drain,
@@ -53,7 +54,7 @@ WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
         *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed),
-        *(calls, cpumap, broker, idle),
+        *(calls, cpumap, collect, broker, idle),
     )
 }
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
