@@ -112,7 +112,7 @@ def wait(
             # A node that just got its first probes is usually ready at once. Otherwise back off, because
             # each check sends probe tasks to idle nodes.
             if pending and not any(reasons[name] == _IDLE != before[name] for name in pending):
-                time.sleep(min(max(_POLL_INTERVAL, waited / 20), _REPLY_TIMEOUT))
+                time.sleep(min(max(_POLL_INTERVAL, waited / 10), _REPLY_TIMEOUT))
     return {name: reasons[name] for name in pending}
 
 

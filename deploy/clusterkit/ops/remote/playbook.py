@@ -292,8 +292,12 @@ def check(
 def limited(variables: dict[str, Any], plays: Plays) -> dict[str, Any]:
     """Return ``variables`` for a run that applies only the roles in ``plays``, each on its listed hosts."""
     plays = {"queues": plays.get("rabbitmq", []), **plays}
-    names = ("footprint", "queues", *variables["cluster_roles"])
-    return {**variables, "cluster_plays": {name: ",".join(plays.get(name, ())) or "!all" for name in names}}
+    roles = variables["cluster_roles"]
+    hosts = {name: ",".join(plays.get(name, ())) or "!all" for name in ("footprint", "queues", *roles)}
+    # Ansible is slow to load variables. The plays `queues` and `packages` read the data of another role.
+    borrowers = {"rabbitmq": "queues", "prometheus": "packages"}
+    data = {role: roles[role] for role in roles if plays.get(role) or plays.get(borrowers.get(role, role))}
+    return {**variables, "cluster_plays": hosts, "cluster_roles": data}
 
 
 def _literal(value: Any) -> Any:
