@@ -24,9 +24,11 @@ def certificate_expires(cluster: LabCluster) -> Iterator[None]:
 def certificate_untrusted(cluster: LabCluster) -> Iterator[None]:
     now, home = datetime.now(UTC), cluster.model.home
     issued = pki._issue("h2", addresses.identities(cluster.model)["h2"], pki._new_ca(now), now)
+    # First, because rabbitmqctl logs in with the same files.
+    reload = "timer:apply_after(10000, ssl, clear_pem_cache, [])."
+    cluster.on("h2", f"{home}/bin/rabbitmqctl --quiet eval '{reload}'")
     for name, text in {"cert": issued.certificate, "key": issued.key}.items():
         cluster.on("h2", f"cat >{home}/rabbitmq/tls/{name}.pem <<'END'\n{text}END")
-    cluster.on("h2", f"{home}/bin/rabbitmqctl --quiet eval 'ssl:clear_pem_cache().'")
     yield
 
 

@@ -314,7 +314,7 @@ def test_a_poetry_project_that_is_no_package_is_built_and_imported(shop: Shop) -
     archive = release.build(settings, [OWN]).archives[OWN]
     assert wheelhouse.versions(archive)["paint"] == "1"
     for name, file in layer.members(archive):
-        if name.endswith(".whl"):
+        if name.endswith(".whl") and "/" not in name:
             (shop.top / name).write_bytes(file.read())
     target = shop.top / "site"
     install = [UV, "pip", "install", "--no-deps", "--python", sys.executable, "--target", str(target)]
