@@ -65,6 +65,8 @@ def follow(cluster: LocalCluster, name: str, inject: Fault) -> None:
             findings = checks.status_of(drain_marks.without(cluster.model), deadline=5).to_json()["findings"]
         seen[:] = diagnose.call_args.args[0], findings
         print([(finding["id"], finding["subject"]) for finding in findings])  # noqa: T201 - shown for a failure
+        # An earlier fault can leave a remark for an hour, such as a kill by the watchdog.
+        findings = [each for each in findings if each["id"] == name or each["severity"] != "remark"]
         return findings[0] if findings and findings[0]["id"] == name else None
 
     with inject(cluster):
