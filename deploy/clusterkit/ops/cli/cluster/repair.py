@@ -45,6 +45,9 @@ def repair(
         confirm_steps("\n\n".join(map(_describe, steps)), "a repair needs your confirmation", yes=yes)
 
     def show(outcome: Outcome) -> None:
+        if as_json:
+            print_json(outcome)
+            return
         for step in outcome.repaired:
             print_line(f"repaired  {step.cause}")
         for step in outcome.remaining:
@@ -53,7 +56,7 @@ def repair(
             what = "nothing else" if outcome.repaired else "nothing"
             print_line(f"{what} to repair; for other problems, run {loaded.command('cluster status')}")
 
-    operation.repair(loaded, confirm, print_json if as_json else show, accept_loss=accept_loss)
+    operation.repair(loaded, confirm, show, accept_loss=accept_loss)
 
 
 def _describe(step: Step) -> str:

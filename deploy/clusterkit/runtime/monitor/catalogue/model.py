@@ -121,13 +121,14 @@ class Finding:
 
     def to_json(self) -> dict[str, Any]:
         """Return an item of the ``findings`` of `cluster status --json`."""
-        return self._identity() | {
+        return self.identity() | {
             "cause_known": not self.entry.is_symptom,
             "remedy": self.remedy.to_json(),
-            "symptoms": [symptom._identity() for symptom in self.symptoms],  # noqa: SLF001
+            "symptoms": [symptom.identity() for symptom in self.symptoms],
         }
 
-    def _identity(self) -> dict[str, Any]:
+    def identity(self) -> dict[str, Any]:
+        """Return the fields that a symptom has too."""
         return {"id": self.id, "severity": self.severity, "subject": self.subject, "what": self.what}
 
 
