@@ -45,18 +45,22 @@ def repair(
         confirm_steps("\n\n".join(map(_describe, steps)), "a repair needs your confirmation", yes=yes)
 
     def show(outcome: Outcome) -> None:
-        if as_json:
-            print_json(outcome)
-            return
-        for step in outcome.repaired:
-            print_line(f"repaired  {step.cause}")
-        for step in outcome.remaining:
-            print_line(_describe(step))
-        if not outcome.remaining:
-            what = "nothing else" if outcome.repaired else "nothing"
-            print_line(f"{what} to repair; for other problems, run {loaded.command('cluster status')}")
+        _show(outcome, loaded.command("cluster status"), as_json=as_json)
 
     operation.repair(loaded, confirm, show, accept_loss=accept_loss)
+
+
+def _show(outcome: Outcome, status: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json(outcome)
+        return
+    for step in outcome.repaired:
+        print_line(f"repaired  {step.cause}")
+    for step in outcome.remaining:
+        print_line(_describe(step))
+    if not outcome.remaining:
+        what = "nothing else" if outcome.repaired else "nothing"
+        print_line(f"{what} to repair; for other problems, run {status}")
 
 
 def _describe(step: Step) -> str:
