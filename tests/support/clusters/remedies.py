@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import getpass
 import os
 import signal
+import socket
 import subprocess
 import uuid
 from collections.abc import Callable, Iterator
@@ -84,7 +86,9 @@ def follow(cluster: LocalCluster, name: str, inject: Fault) -> None:
         assert done.returncode == 0, f"{done.args}\n{done.stdout}\n{done.stderr}\n{cluster.logs()}"
         assert name not in [finding["id"] for finding in cluster.healthy()["findings"]]
     if os.environ.get("TEST_RECORD"):
-        recordedfacts.write(name, seen[0], {str(cluster.directory): "test", str(ROOT): "/project"})
+        operator = f"{getpass.getuser()}@{socket.gethostname()}"
+        neutral = {str(cluster.directory): "test", str(ROOT): "/project", operator: "ops@control"}
+        recordedfacts.write(name, seen[0], neutral)
 
 
 def _supervisorctl(cluster: LocalCluster, *arguments: str) -> None:

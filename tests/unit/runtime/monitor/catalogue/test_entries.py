@@ -7,22 +7,12 @@ import pytest
 from clusterkit.ops.config import alerts
 from clusterkit.ops.health.doctor.doctor import RULES
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Facts, Severity, diagnose
-from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.credentials import Expiries
-from clusterkit.runtime.monitor.catalogue.deployments import Deployer
 from clusterkit.runtime.monitor.catalogue.model import flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
-    Brokers,
-    Deployments,
-    Queues,
-    Services,
-    ServiceStatus,
-    UnfinishedRelease,
-    UnfinishedUp,
     Unreachable,
 )
 from clusterkit.runtime.monitor.catalogue.setup import Setup
-from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.remedies import Run
 from tests.support.clusters import remedies as local
 from tests.support.harness import ROOT
@@ -40,23 +30,9 @@ ELSEWHERE = {
 RECORDED = sorted(path.stem for path in recordedfacts.FOLDER.glob("*.jsonl"))
 NOW, YEAR = datetime(2027, 1, 1, tzinfo=UTC), timedelta(days=365)
 HOSTS = ("h1", "h2", "h3")
-NODES = tuple(
-    Node(host, running=True, memory_alarm=False, disk_alarm=False, partitioned_from=()) for host in HOSTS
-)
 THREE_HOSTS = Setup(groups={"brokers": HOSTS}, broker_hosts={host: host for host in HOSTS}, queues=("cpu",))
 #: Facts written by hand, for the entries that have no recording.
-BUILT = {
-    "certificate-expires": [Expiries(NOW, YEAR, NOW, {}, "")],
-    "certificate-untrusted": [Expiries(NOW, YEAR, None, {}, "h2")],
-    "queue-replicas-down": [MembersDown({"h2": ["cpu"]})],
-    "queue-replicas-missing": [Brokers(NODES), Queues({"cpu": Queue("cpu", "quorum", 0, 0, 1, HOSTS[:2])})],
-    "brokers-differ": [Brokers(NODES[:2])],
-    "host-skipped": [Deployments(skipped={"h3": "at noon"})],
-    "release-unfinished": [Deployments(release=UnfinishedRelease("a1", ("rollback", "a1", "--code-only")))],
-    "deployment-unfinished": [Deployments(up=UnfinishedUp("ann", "noon", "killed"))],
-    "deployment-killed": [Deployer("ann", is_alive=False)],
-    "service-down": [Services((ServiceStatus("h1", "flower", "stopped", 0, 0),))],
-}
+BUILT = {"certificate-untrusted": [Expiries(NOW, YEAR, None, {}, "h2")]}
 #: The names in 1.0.0rc3, on which scripts and the routes of alerts rely.
 RULE_NAMES = """
 advisories-outdated broker-near-limit child-memory-too-low chord-stuck drift erlang-unsupported
