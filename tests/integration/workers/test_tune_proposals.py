@@ -42,7 +42,7 @@ def test_tune_detects_cpu_bound_tasks(cluster: LocalCluster) -> None:
     (found,) = make_json(cluster, "worker-tune", *sample)["proposals"]
     assert found["node"] == "work"
     # On an otherwise idle machine, the tasks use a whole core.
-    assert found["share"] > 0.5 or "all busy" in found["why"], found
+    assert found["share"] > 0.5 or " busy" in found["why"], found
     assert found["better_concurrency"] < tune.MAX_PER_CORE, found
 
 

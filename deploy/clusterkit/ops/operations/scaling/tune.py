@@ -50,6 +50,8 @@ _PREFETCH_SECONDS: Final = 0.1
 _MAX_PREFETCH: Final = 64
 #: A task that uses less than this share of a core is I/O-bound, and does not need a process of its own.
 _IO_BOUND_SHARE: Final = 0.2
+#: The share of a saturated host's cores from which other programs prevent a recommendation.
+_CROWDED: Final = 0.25
 _POLL_INTERVAL: Final = 0.05  # seconds
 _INSPECT_TIMEOUT: Final = 5.0  # seconds
 #: The maximum number of processes per core, for I/O-bound tasks.
@@ -232,7 +234,15 @@ def propose(node: WorkerNode, measured: Measured, profile: Profile, batch: int =
     mean = total / count
     share = min(sum(use.cores * host.seconds for _, use, host in measured) / max(total, 0.001), 1.0)
     slots = min(use.slots for _, use, _ in measured)
-    if isinstance(node.concurrency, Sizes):
+    prefetch = max(1 if profile.adapts_prefetch(node.pool, 1) else prefetch_for(mean), batch)
+    if crowded := [host for _, _, host in measured if _is_crowded(host)]:
+        host = crowded[0]
+        better, prefetch = slots, node.prefetch_multiplier
+        why = (
+            f"no advice, because other programs used {_used_by_others(host):.1f} of the {host.host_cores}"
+            f" cores of {host.name}, which was fully busy. Measure again when they are idle"
+        )
+    elif isinstance(node.concurrency, Sizes):
         better, why = slots, "it sets its own concurrency"
     elif node.gpus:
         better, why = slots, "the load and memory of its GPUs are not measured"
@@ -252,9 +262,19 @@ def propose(node: WorkerNode, measured: Measured, profile: Profile, batch: int =
         slots,
         better,
         node.prefetch_multiplier,
-        max(1 if profile.adapts_prefetch(node.pool, 1) else prefetch_for(mean), batch),
+        prefetch,
         why,
     )
+
+
+def _used_by_others(host: HostResources) -> float:
+    """Return the cores that programs other than worker nodes used, including the cluster's servers."""
+    return host.busy - sum(node.cores for node in host.nodes)
+
+
+def _is_crowded(host: HostResources) -> bool:
+    """Return whether tasks waited for cores because of other programs, which distorts every measurement."""
+    return host.busy >= FULL * host.host_cores and _used_by_others(host) >= _CROWDED * host.host_cores
 
 
 def prefetch_for(mean: float) -> int:

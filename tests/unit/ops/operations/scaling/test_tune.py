@@ -6,6 +6,7 @@ import io
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -80,6 +81,20 @@ def test_cpu_contention_is_not_mistaken_for_io_wait() -> None:
     found = proposed(ran(200, 0.4), host(use(slots=8, cores=3.9)))
     assert (found.share, found.better_concurrency) == (0.49, 8)
     assert "all busy" in found.why
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_gives_no_advice_while_other_programs_keep_the_host_busy(pool: str) -> None:
+    quiet = host(use(pool, cores=0.04))
+    assert proposed(ran(2_000, 0.01), replace(quiet, busy=3.0), pool).better
+    found = proposed(ran(2_000, 0.01), replace(quiet, busy=3.94), pool)
+    assert not found.better
+    assert "other programs used 3.9 of the 4 cores of h1" in found.why
+
+
+def test_advises_if_the_nodes_themselves_keep_the_host_busy() -> None:
+    other = NodeUse("other", "prefork", 2, 1.9, 100, 3)
+    assert "all busy" in proposed(ran(200, 0.1), replace(host(use(cores=1.9), other), busy=4.0)).why
 
 
 def test_respects_the_nodes_core_limit() -> None:
