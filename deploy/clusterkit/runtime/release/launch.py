@@ -8,6 +8,8 @@ Celery gets a new interpreter, so that gevent and eventlet patch it before anyth
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import os
 import re
@@ -30,6 +32,9 @@ _CONFIG: Final = "CLUSTERKIT_CONFIG"
 #: Set only on an external node: its keys, as JSON with the arguments of `review.exported`.
 EXTERNAL: Final = "CLUSTERKIT_EXTERNAL"
 EXPORT_AGAIN: Final = "run clusterkit worker export again, and use its wheel together with its files"
+#: Limits OpenMP, and is what OpenBLAS, MKL and BLIS read if their own variable is not set. Setting those too
+#: would override an app that sets only this one.
+THREADS: Final = "OMP_NUM_THREADS"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - where sem_open(3) creates semaphores
 _SIGNALS: Final = {
     signal.SIGTERM,
@@ -55,6 +60,7 @@ def run(options: list[str]) -> NoReturn:
         # supervisord leaves a pipe open there, on which a task's subprocess would wait forever.
         with Path(os.devnull).open("rb") as empty:
             os.dup2(empty.fileno(), 0)
+    _share_cores(options)
     # Some apps look for `celery` in sys.argv[0].
     script = Path(sys.argv[0]).with_name("celery")
     celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]
@@ -192,6 +198,26 @@ def _worker_options(node: NodeFile, given: list[str]) -> list[str]:
     if size == "auto":
         size = node.auto["per_core"] * capacity.cores_of(Path("/")) + node.auto["plus"]
     return [*name, "--concurrency", str(size)]
+
+
+def _share_cores(options: list[str]) -> None:
+    """Default `THREADS` to a prefork process's share of the cores. ``options`` are Celery's.
+
+    Libraries read the variable when they are imported, so a resized pool keeps the value until its restart.
+    """
+    from clusterkit.runtime.util import capacity  # noqa: PLC0415 - as above
+
+    words = [word for option in options for word in option.split("=", 1)]
+    given = {"--concurrency" if name == "-c" else name: value for name, value in itertools.pairwise(words)}
+    if given.get("--pool") != "prefork":
+        return
+    with contextlib.suppress(
+        OSError, ValueError, KeyError, TypeError, ZeroDivisionError
+    ):  # the node reports it
+        path = os.environ.get("CLUSTERKIT_NODE_FILE")
+        size = json.loads(Path(path).read_bytes())["concurrency"] if path else given["--concurrency"]
+        processes = int(size["max"] if isinstance(size, dict) else size)
+        os.environ.setdefault(THREADS, str(max(capacity.cores_of(Path("/")) // processes, 1)))
 
 
 def _has(module: str) -> bool:
