@@ -32,7 +32,7 @@ from tests.tools.reference import FOLDER, ROOT, errors
 LIST: Final = ROOT / "deploy" / "surface.txt"
 #: The public modules, relative to `clusterkit.runtime`.
 MODULES: Final = (
-    *("", ".bulk", ".client", ".errors", ".executor"),
+    *("", ".bulk", ".client", ".errors", ".executor", ".joblib_backend"),
     *(".script", ".testing"),
 )
 #: Entry -> the properties that users rely on. Gaining one is compatible, except for `required`.
@@ -46,6 +46,7 @@ _HEADER: Final = """\
 """
 #: Only clusterkit uses these members.
 _INTERNAL: Final = {
+    "Completions.__init__",
     "Submission.__init__",
     "TaskQueue.__init__",
     "CallFuture.cancel_requested",
@@ -53,7 +54,6 @@ _INTERNAL: Final = {
 }
 _PROVISIONAL: Final = re.compile(
     r"stalled_after"
-    r"|executor|Executor|NotCallable|clusterkit_callables"
     r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks
     r"|^task option clusterkit_(concurrency|debounce|rate_limit|unique)|tasks_(deferred|deduplicated)"  # keys
     r"|defer_calls_by_name|unknown_task_timeout|tasks_incompatible"  # deferral

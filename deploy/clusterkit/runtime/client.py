@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any
 import celery.exceptions
 import redis.exceptions
 from amqp.exceptions import AccessRefused
-from celery import Celery
+from celery import Celery, current_app
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_consumer import try_reading
 from clusterkit.runtime.configuration import configure, is_configured, join
 from clusterkit.runtime.contract import pauses
@@ -65,6 +66,8 @@ __all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "pause_of", "queu
 POLL_INTERVAL = 0.1
 #: Seconds between checks for a failed task that precedes a group in a chain.
 _PREDECESSOR_INTERVAL = 1.0
+#: Seconds to wait for a server when connecting.
+_TIMEOUT = 5.0
 #: Seconds for the TCP handshake that tells a missing route from a failed server.
 _ROUTE_TIMEOUT = 1.0
 
@@ -95,8 +98,8 @@ def connect(
     """Connect a Celery app to a cluster and make it the current and default app.
 
     The addresses and credentials come from a JSON file, called the cluster file. If neither `cluster` nor
-    `path` is given, its path is `$CLUSTERKIT_CONFIG`. If that variable is unset, `cluster` defaults to
-    `$CLUSTER`, and then to "local".
+    `path` is given, its path is `$CLUSTERKIT_CONFIG`. If that variable is unset, it is the file beside the
+    program's `celery.env`. Without one, `cluster` defaults to `$CLUSTER`, and then to "local".
 
     Args:
         app: The app; it is passed to `configure` if necessary. Default: a new `ScriptApp`.
@@ -113,7 +116,7 @@ def connect(
     """
     if isinstance(app, str):
         raise TypeError(f"connect() takes a Celery app first; did you mean connect(cluster={app!r})?")
-    named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE))
+    named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE) or _exported_file())
     file = ClusterFile.load(named or find_file(cluster or os.environ.get("CLUSTER") or DEFAULT_CLUSTER))
     if app:
         _check_tasks(app, file)
@@ -121,9 +124,39 @@ def connect(
     join(app if is_configured(app) else configure(app), file)
     app.set_current()
     app.set_default()
+    return _reached(app, file, timeout)
+
+
+def _reached(app: Celery, file: ClusterFile, timeout: float) -> Celery:
     connect_broker(app, file, timeout).release()
     _check_result_store(file, timeout)
     return app
+
+
+def _exported_file() -> Path | None:
+    """Return the cluster file of the export whose `celery.env` this process has."""
+    folder = apps.export_folder()
+    return folder and folder / "cluster.json"
+
+
+def connected(app: Celery | None) -> Celery:
+    """Return an app with clusterkit's result backend for the cluster of `app`, or else of this process.
+
+    Raises:
+        BadInputError: `app` is not connected to a cluster.
+    """
+    own: Celery = app or internals.unwrap_proxy(current_app)
+    if apps.has_exported_loader(own):  # the program's app stays as it is, and stays the current one
+        file = ClusterFile.load(os.environ.get(CONFIG_VARIABLE) or str(_exported_file()))
+        return _reached(join(configure(ScriptApp("client", set_as_current=False)), file), file, _TIMEOUT)
+    if backend.store_of(own):
+        return own
+    if app is None:
+        return connect()
+    raise BadInputError(
+        "ClusterExecutor needs an app that is connected to a cluster",
+        next_step="pass the app that clusterkit.runtime.connect() returns",
+    )
 
 
 def _check_tasks(app: Celery, file: ClusterFile) -> None:

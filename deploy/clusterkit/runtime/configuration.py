@@ -155,6 +155,7 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
 
     ``cluster`` holds the addresses, credentials and options, as loaded from the cluster's connection file.
     """
+    apps.ignore_export(app)
     _connect(protect(app), cluster)
     if not cluster.producer:  # services and the operator's command may compute due times
         registry.apply(Role.SCHEDULER)

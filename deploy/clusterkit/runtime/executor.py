@@ -6,8 +6,9 @@ with ClusterExecutor() as executor:
 ```
 
 Functions are sent by name, so their module must be listed in the Celery setting `clusterkit_callables`.
-Arguments and results are sent as JSON. Calls are grouped into chunks, sized by the measured duration of a
-call.
+Arguments and results are sent as JSON that keeps their types. If the inventory allows pickle and cloudpickle
+is installed, any function and value can be sent. Calls are grouped into chunks, sized by the measured
+duration of a call.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ import time
 import weakref
 from collections import deque
 from concurrent.futures import CancelledError, Executor, Future
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
-from celery import Celery, current_app
+from celery import Celery, uuid
+from celery.local import maybe_evaluate
 
 from clusterkit.runtime import client
-from clusterkit.runtime.compat import internals
-from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.core.builtin import call_values, calls
 from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
-from clusterkit.runtime.core.store import backend
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import NotCallableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
+    from types import TracebackType
 
 __all__ = ["CallFuture", "ClusterExecutor"]
 
@@ -52,6 +53,8 @@ MAX_CHUNKS_PER_MESSAGE: Final = 8
 ROUNDS: Final = 4
 #: Weight of the newest chunk in the moving average of a call's duration.
 _SMOOTHING: Final = 0.3
+#: The functions whose durations are remembered. Each pickled closure counts as one.
+_MAX_TIMED: Final = 1_000
 
 
 class CallFuture(Future[T]):
@@ -76,8 +79,11 @@ class CallFuture(Future[T]):
 
 
 class _Batch:
-    def __init__(self, function: str, chunksize: int | None) -> None:
-        self.function, self.chunksize = function, chunksize
+    """Unsent calls of one function. `Chunk` describes the attributes."""
+
+    def __init__(self, function: str, chunksize: int | None, common: str, scope: str) -> None:
+        self.function, self.chunksize, self.common, self.scope = function, chunksize, common, scope
+        self.timed_as = function
 
     def __len__(self) -> int:
         raise NotImplementedError
@@ -93,8 +99,10 @@ class _Batch:
 
 
 class _Submitted(_Batch):
-    def __init__(self, function: str, room: int = calls.CHUNK_SIZE) -> None:
-        super().__init__(function, None)
+    def __init__(
+        self, function: str, room: int = calls.CHUNK_SIZE, common: str = "", scope: str = ""
+    ) -> None:
+        super().__init__(function, None, common, scope)
         self._room = room
         #: Each call as JSON, with its future.
         self.waiting: deque[tuple[str, CallFuture[Any]]] = deque()
@@ -112,13 +120,17 @@ class _Submitted(_Batch):
         if not taken:
             return None
         futures = [future for _, future in taken]
+        claim = len(taken) == 1 and not futures[0].running()
         return Chunk(
             self.function,
             f"[{','.join(call for call, _ in taken)}]",
             len(taken),
             functools.partial(_settle, futures),
-            claim=len(taken) == 1 and not futures[0].running(),
+            claim=claim,
+            common=self.common,
             future=futures[0] if len(taken) == 1 else None,
+            scope="" if claim else self.scope,
+            timed_as=self.timed_as,
         )
 
     def _pop_calls(self, count: int) -> list[tuple[str, CallFuture[Any]]]:
@@ -158,11 +170,11 @@ class _Calls:
     """The calls of one `ClusterExecutor.map` that have not been sent to the broker yet.
 
     Args:
-        items: One tuple of arguments per call, not yet encoded.
+        items: One list of arguments per call, not yet encoded.
         chunks: Calls that are already encoded, as pairs of JSON text and the number of calls in that text.
-        flat: Whether each call is given as a single argument instead of a tuple.
-        common: The JSON of the arguments that are the same for every call.
+        flat: Whether each call is given as a single argument instead of a list.
         room: The characters of JSON that several calls in one message may have.
+        encoding: The encoding of `items`.
     """
 
     def __init__(
@@ -171,10 +183,10 @@ class _Calls:
         chunks: Iterable[tuple[str, int]] = (),
         *,
         flat: bool = False,
-        common: str = "",
         room: int = calls.CHUNK_SIZE,
+        encoding: call_values.Encoding = call_values.EXACT,
     ) -> None:
-        self.flat, self.common, self._room = flat, common, room
+        self.flat, self._room, self._encoding = flat, room, encoding
         self._items, self._next = items, 0
         self._chunks = deque(chunks)
         self._ready = sum(count for _, count in self._chunks)
@@ -186,14 +198,14 @@ class _Calls:
         """Remove up to `count` calls that fit in one message. Return their JSON and their number.
 
         Raises:
-            BadInputError: A call's arguments are not JSON-serializable, or are too large for a message.
+            BadInputError: A call's arguments are not serializable, or are too large for a message.
         """
         if not self._chunks:
             taken = self._items[self._next : self._next + count]
             self._next += len(taken)
             if self._next == len(self._items):
                 self._items, self._next = [], 0
-            self._chunks.extend(calls.chunks(taken, self._room))
+            self._chunks.extend(calls.chunks(taken, self._room, self._encoding))
             self._ready = len(taken)
         text, size = self._chunks.popleft()
         while self._chunks:
@@ -207,8 +219,8 @@ class _Calls:
 
 
 class _Mapped(_Batch):
-    def __init__(self, function: str, left: _Calls, chunksize: int | None) -> None:
-        super().__init__(function, chunksize)
+    def __init__(self, function: str, left: _Calls, chunksize: int | None, common: str = "") -> None:
+        super().__init__(function, chunksize, common, uuid())
         self._left = left
         self._changed = threading.Condition()
         self._chunks: deque[Future[tuple[list[Any], BaseException | None]]] = deque()
@@ -235,7 +247,17 @@ class _Mapped(_Batch):
             first = min(errors, default=len(values))
             future.set_result((values[:first], errors.get(first)))
 
-        return Chunk(self.function, text, size, settle, stop=True, flat=left.flat, common=left.common)
+        return Chunk(
+            self.function,
+            text,
+            size,
+            settle,
+            stop=True,
+            flat=left.flat,
+            common=self.common,
+            scope=self.scope,
+            timed_as=self.timed_as,
+        )
 
     def fail(self, error: BaseException) -> None:
         future: Future[Any] = Future()
@@ -248,10 +270,11 @@ class _Mapped(_Batch):
     def cancel(self) -> None:
         self.fail(CancelledError())
 
-    def results(self, timeout: float | None) -> Iterator[Any]:
-        return self._results(None if timeout is None else time.monotonic() + timeout)
+    def results(self, timeout: float | None, cancel_scope: Callable[[str], None]) -> Iterator[Any]:
+        """Return an iterator over the results. If it ends early or is closed, it calls `cancel_scope`."""
+        return self._results(None if timeout is None else time.monotonic() + timeout, cancel_scope)
 
-    def _results(self, deadline: float | None) -> Iterator[Any]:
+    def _results(self, deadline: float | None, cancel_scope: Callable[[str], None]) -> Iterator[Any]:
         try:
             while (future := self._chunk(deadline)) is not None:
                 values, error = future.result(_remaining(deadline))
@@ -260,10 +283,12 @@ class _Mapped(_Batch):
                 while values:
                     yield values.pop()  # drops the reference, to free memory
                 if error is not None:
-                    raise error
-        finally:
+                    raise error  # noqa: TRY301 - cancels the rest, as any other end does
+        except BaseException:
             with self._changed:
                 self._left = _Calls([])
+            cancel_scope(self.scope)
+            raise
 
     def _chunk(self, deadline: float | None) -> Future[Any] | None:
         with self._changed:
@@ -275,9 +300,11 @@ class _Mapped(_Batch):
             return self._chunks.popleft()
 
 
-def _chunks(items: Iterator[Any], chunksize: int, room: int) -> Iterator[tuple[str, int]]:
+def _chunks(
+    items: Iterator[Any], chunksize: int, room: int, encoding: call_values.Encoding
+) -> Iterator[tuple[str, int]]:
     while chunk := list(itertools.islice(items, chunksize)):
-        yield from calls.chunks(chunk, room)
+        yield from calls.chunks(chunk, room, encoding)
 
 
 def _remaining(deadline: float | None) -> float | None:
@@ -315,6 +342,8 @@ class _Work:
     def measured(self, function: str, count: int, seconds: float) -> None:
         each = max(seconds / count, 1e-7)
         before = self._seconds.get(function)
+        if before is None and len(self._seconds) >= _MAX_TIMED:
+            self._seconds.clear()
         self._seconds[function] = each if before is None else before + (each - before) * _SMOOTHING
 
     def next_chunk(self, in_flight: int, processes: int, waited: float) -> Chunk | None:
@@ -339,7 +368,7 @@ class _Work:
 
     def _size(self, batch: _Batch, processes: int, waited: float) -> tuple[int, int]:
         few, many = max(32, 8 * processes), 1_000
-        seconds = self._seconds.get(batch.function)
+        seconds = self._seconds.get(batch.timed_as)
         if batch.chunksize and batch.chunksize < LARGE_CHUNK:
             return batch.chunksize, many
         if seconds is None:
@@ -361,10 +390,13 @@ class ClusterExecutor(Executor):
     Calls are published with confirms to a quorum queue. A call runs again if its process dies, so functions
     should be idempotent. After ten unsuccessful deliveries, a call fails with `BrokenExecutor`.
 
+    Ctrl-C cancels the calls that have not started. Running calls are never interrupted. A `RuntimeWarning`
+    says if the workers have another version of a function's module than the caller.
+
     Args:
         max_workers: Ignored; accepted for compatibility. The inventory sets the number of processes.
-        app: An app that is connected to a cluster. Default: the current app if it is connected, otherwise a
-            new app from `connect()`.
+        app: An app that is connected to a cluster, by the library or by `celery.env`. Default: the current
+            app if it is connected, otherwise a new app from `connect()`.
         queue: The queue for the calls. Default: the cluster's default queue.
 
     Raises:
@@ -378,48 +410,58 @@ class ClusterExecutor(Executor):
             raise TypeError("max_workers must be a number; pass the app as ClusterExecutor(app=...)")
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        self._app = _connected(app)
+        self._app = client.connected(app)
         self._work, self._room = _Work(), calls.chunk_size(self._app)
         self._dispatcher = Dispatcher(self._app, self._work, queue=queue)
+        self._encoding, self._scope = self._dispatcher.encoding, uuid()
         # The callback must not refer to self, or an unused executor would never be collected.
         weakref.finalize(self, self._dispatcher.close)
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]:
+    @overload
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]: ...
+    @overload
+    def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> CallFuture[Any]: ...
+    def submit(self, fn: Callable[..., T] | str, /, *args: Any, **kwargs: Any) -> CallFuture[T]:
         """Schedule `fn(*args, **kwargs)` on the cluster and return its future.
+
+        `fn` is a function, or its name as `"package.module:function"`, which the caller need not have.
 
         Raises:
             NotCallableError: Workers cannot import `fn` or are not allowed to call it.
-            BadInputError: The arguments are not JSON-serializable, or are too large.
+            BadInputError: The arguments would not arrive as they are, or are too large.
             RuntimeError: The executor was shut down.
         """
-        function, positional, keywords = self._unwrapped(fn, args, kwargs)
-        call = calls.to_json({"a": positional, "k": keywords} if keywords else positional)
+        fn, positional, keywords = _unwrapped(fn, args, kwargs)
+        function, common = self._prepared(fn, [], {})
+        arguments = {"a": positional, "k": keywords} if keywords else positional
+        call = calls.to_json([arguments], self._encoding)[1:-1]
         calls.check_size(call)
         future: CallFuture[T] = CallFuture()
         with self._work.lock:
             self._check_open()
             batches = self._work.batches
             last = batches[-1] if batches else None
-            if not isinstance(last, _Submitted) or last.function != function:
-                last = _Submitted(function, self._room)
-                batches.append(last)
+            if not isinstance(last, _Submitted) or last.function != function or last.common != common:
+                last = _Submitted(function, self._room, common, self._scope)
+                self._add(last)
             last.waiting.append((call, future))
         self._dispatcher.wake()
         return future
 
     def map(
         self,
-        fn: Callable[..., T],
+        fn: Callable[..., T] | str,
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
     ) -> Iterator[T]:
         """Run `map(fn, *iterables)` in parallel and return an iterator over the results, in order.
 
-        This method raises the same errors as `submit`, and does so before any call is sent.
+        This method raises the same errors as `submit`, and does so before any call is sent. If the iterator
+        raises an exception or is closed, as by `break`, the calls that have not started are cancelled.
 
         Args:
-            fn: The function to call.
+            fn: The function to call, or its name.
             *iterables: One iterable per argument of `fn`. They are consumed immediately.
             timeout: Seconds from now for all results. When it expires, the iterator raises `TimeoutError`.
             chunksize: Calls per message, at least 1. Default: the number of calls that run in about 0.1 s.
@@ -428,62 +470,81 @@ class ClusterExecutor(Executor):
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
-        function, first, keywords = self._unwrapped(fn, (), {})
-        common = calls.to_json([first, keywords]) if first or keywords else ""
-        calls.check_size(common)
-        flat = len(iterables) == 1
-        items = iter(iterables[0] if flat else zip(*iterables, strict=False))
+        function, common = self._prepared(*_unwrapped(fn, (), {}))
+        flat, encoding = len(iterables) == 1, self._encoding
+        items = iter(iterables[0] if flat else map(list, zip(*iterables, strict=False)))
         if chunksize is None:
             listed, chunks = list(items), []
-            calls.check_json(listed)
+            calls.check_json(listed, encoding)
         else:
-            listed, chunks = [], list(_chunks(items, chunksize, self._room))
-        batch = _Mapped(
-            function, _Calls(listed, chunks, flat=flat, common=common, room=self._room), chunksize
-        )
+            listed, chunks = [], list(_chunks(items, chunksize, self._room, encoding))
+        left = _Calls(listed, chunks, flat=flat, room=self._room, encoding=encoding)
+        batch = _Mapped(function, left, chunksize, common)
         with self._work.lock:
             self._check_open()
-            self._work.batches.append(batch)
+            self._add(batch)
         self._dispatcher.wake()
-        return batch.results(timeout)
+        return batch.results(timeout, self._dispatcher.cancel_scope)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
         """Stop accepting calls. With `wait`, block until all remaining calls have finished.
 
-        With `cancel_futures`, first cancel the calls that have not started.
+        With `cancel_futures`, first cancel the calls that have not started. Those that share a message
+        already count as running, so their futures get the exception `CancelledError`.
         """
         with self._work.lock:
             self._work.closed = True
-        if cancel_futures:
-            for batch in self._work.take_all():
-                batch.cancel()
-            self._dispatcher.cancel_sent()
-        self._dispatcher.close()
-        if wait:
-            self._dispatcher.join()
+        try:
+            if cancel_futures:
+                self._dispatcher.cancel_all()
+            self._dispatcher.close()
+            if wait:
+                self._dispatcher.join()
+        except KeyboardInterrupt:
+            self._dispatcher.cancel_all()
+            raise
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        # A terminal's Ctrl-C reaches the processes of a local pool, but not the cluster.
+        self.shutdown(cancel_futures=isinstance(error, KeyboardInterrupt))
 
     def _check_open(self) -> None:
         if self._work.closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _unwrapped(
-        self, fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
-        while isinstance(fn, functools.partial):
-            fn, args, kwargs = fn.func, (*fn.args, *args), {**fn.keywords, **kwargs}
-        function = calls.reference(fn)
+    def _add(self, batch: _Batch) -> None:
+        if self._encoding is call_values.PICKLED:  # all lambdas have the same name
+            batch.timed_as = f"{batch.function} {hash(batch.common)}"
+        self._work.batches.append(batch)
+
+    def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, str]:
+        """Return the name of `fn`, and the text with what all its calls have in common."""
+        is_pickled = self._encoding is call_values.PICKLED
+        if is_pickled and callable(fn):
+            function, shared = calls.label(fn), [args, kwargs, maybe_evaluate(fn)]
+        else:
+            function, shared = self._name_of(fn), [args, kwargs]
+        common = calls.to_json(shared, self._encoding) if is_pickled or args or kwargs else ""
+        calls.check_size(common)
+        return function, common
+
+    def _name_of(self, fn: Any) -> str:
+        try:
+            function = calls.reference(fn)
+        except NotCallableError as error:
+            if callable(fn):
+                error.add_note(f"or:   {calls.pickle_advice(self._app)}")
+            raise
         if calls.knows(self._app):
             calls.check(self._app, function)
-        return function, args, kwargs
+        return function
 
 
-def _connected(app: Celery | None) -> Celery:
-    found: Celery = app or internals.unwrap_proxy(current_app)
-    if backend.store_of(found):
-        return found
-    if app is None:
-        return client.connect()
-    raise BadInputError(
-        "ClusterExecutor needs an app that is connected to a cluster",
-        next_step="pass the app that clusterkit.runtime.connect() returns",
-    )
+def _unwrapped(
+    fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Any, list[Any], dict[str, Any]]:
+    while isinstance(fn, functools.partial):
+        fn, args, kwargs = fn.func, (*fn.args, *args), {**fn.keywords, **kwargs}
+    return fn, list(args), kwargs

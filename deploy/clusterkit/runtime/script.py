@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import client
 from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.contract import numpy_values
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import (
@@ -106,7 +107,14 @@ def submit(  # noqa: PLR0913 - the options of a command
     if not wait:
         return str(result.id)
     value = client.wait(result, timeout=timeout, on_progress=on_progress, resume=resume(result.id))
-    return json.dumps(value, default=str)  # kombu restores decimals, dates, UUIDs and bytes
+    return json.dumps(value, default=_printable)
+
+
+def _printable(value: Any) -> Any:
+    """Convert what kombu restores: decimals, dates, UUIDs, bytes, and arrays, whose text leaves items out."""
+    if numpy_values.is_value(value) and not numpy_values.is_value(plain := value.tolist()):
+        return plain
+    return str(value)
 
 
 def run(main: Callable[[], int | None], *, on_error: Callable[[ClusterkitError], int] = report) -> NoReturn:

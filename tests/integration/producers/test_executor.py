@@ -229,8 +229,6 @@ def _worker_for_cpython(cluster: LocalCluster, tmp_path_factory: pytest.TempPath
 
 #: CPython tests that are skipped, with the reason for each.
 LEFT_OUT = {
-    "test_map_exception": "compares tuples, which JSON brings back as lists",
-    "test_submit_keyword": "as above; its calls with keywords are in our own tests",
     "test_no_stale_references": "submits an object's method",
     "test_free_reference": "returns an object of its own class",
     "test_interpreter_shutdown": "prints in the worker, and makes its executor by its class's name",

@@ -12,6 +12,7 @@ from celery import Celery
 
 from clusterkit.runtime import client, configure
 from clusterkit.runtime.bulk import Submission, submit_many
+from clusterkit.runtime.core.builtin import call_values
 from clusterkit.runtime.core.publish.dispatch import Dispatcher
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.errors import BadInputError
@@ -112,7 +113,7 @@ def test_mutated_arguments_fail_only_their_own_map() -> None:
     work.batches.extend([bad, _Mapped("m:f", _Calls([1], flat=True), None)])
     assert sizes(work) == [1]
     with pytest.raises(BadInputError, match="JSON"):
-        next(bad.results(timeout=60))
+        next(bad.results(60, lambda _: None))
 
 
 def test_ids_of_a_submission_are_computed() -> None:
@@ -173,7 +174,7 @@ def test_a_map_sends_what_all_its_calls_have_in_common_once(connected: Celery, c
     function = functools.partial(tile, 1, zoom=2)
     executor.map(function, range(2), chunksize=chunksize)
     executor.map(function, range(2), "ab", chunksize=chunksize)
-    executor.map(tile, [{"a": 1}, (2,)], chunksize=chunksize)
+    executor.map(tile, [{"a": 1}, [2]], chunksize=chunksize)
     executor._work.measured("tasks.compute:tile_pixels", 1, 1e-6)
     chunks = iter(lambda: executor._work.next_chunk(0, 1, 0.0), None)
     assert [(chunk.calls, chunk.flat, chunk.common) for chunk in chunks] == [
@@ -192,3 +193,18 @@ def test_map_refuses_unserializable_items_before_sending(
     with pytest.raises(BadInputError, match="JSON"):
         executor.map(compute.tile_pixels, items, chunksize=chunksize)
     assert executor._work.idle
+
+
+@pytest.mark.parametrize("name", ["render", "pages.render", "pages:", ":render", "my pages:render"])
+def test_refuses_a_malformed_name(connected: Celery, name: str) -> None:
+    with pytest.raises(BadInputError, match=r"package\.module:function"):
+        ClusterExecutor(app=connected).submit(name)
+
+
+def test_each_pickled_function_is_timed_separately(connected: Celery) -> None:
+    executor = ClusterExecutor(app=connected)
+    executor._encoding = call_values.PICKLED
+    executor.map(lambda number: number, range(100))
+    executor._work.measured(executor._work.batches[0].timed_as, 1, 1e-6)
+    executor.map(lambda number: -number, range(3))
+    assert sizes(executor._work) == [100, 1, 1, 1]

@@ -117,6 +117,19 @@ PATCHES: Final = (
         evidence=(NOT_A_BUG,),
     ),
     Patch(
+        "app.numpy_types:patch_numpy_types",
+        fixes="NumPy's arrays and most of its scalars cannot be a task's arguments or result in JSON.",
+        versions="kombu 5.7",
+        roles=Role.PRODUCER | Role.APP_LAUNCHER,
+        requires=(
+            "kombu.utils.json:register_type(t, marker, encoder, decoder)",
+            "kombu.utils.json:_encoders",
+        ),
+        test="test_tasks_take_and_return_numpy_values",
+        evidence=(NOT_A_BUG,),
+        needed=not DEGRADED,
+    ),
+    Patch(
         "amqp.delays:patch_delay_limits",
         fixes="Before kombu 5.7, each delayed retry lengthens the routing key. No report is known for two"
         " more bugs: a delay below one second raises an error, and one over 8.5 years ends early.",

@@ -37,6 +37,10 @@ DEATHS: Final = "clusterkit-deaths"
 FAILURE: Final = "clusterkit-failure"
 #: On a failed task's copy: its priority. As a property, it would reorder the queue on RabbitMQ 4.
 PRIORITY: Final = "clusterkit-failure-priority"
+#: On an executor's calls: the name of their `call_values.Encoding`, which also applies to the results.
+CALL_ENCODING: Final = "clusterkit-call-encoding"
+#: On an executor's calls: an id under which the sender can cancel many messages at once.
+CALL_SCOPE: Final = "clusterkit-call-scope"
 #: The only header of a message whose headers could not be decoded: the error.
 UNREADABLE: Final = "clusterkit-unreadable"
 
@@ -58,6 +62,8 @@ Headers = TypedDict(
         "clusterkit-deaths": int,
         "clusterkit-failure": dict[str, str],
         "clusterkit-failure-priority": int,
+        "clusterkit-call-encoding": str,
+        "clusterkit-call-scope": str,
         "clusterkit-unreadable": str,
         "expires": None,  # Celery's header, which clusterkit only clears
     },

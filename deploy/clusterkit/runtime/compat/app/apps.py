@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import os
 import sys
 import threading
+from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery, _state
@@ -16,6 +19,7 @@ from celery.app.base import PendingConfiguration
 from celery.app.defaults import _TO_NEW_KEY, _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
 from celery.fixups.django import DjangoFixup
+from celery.loaders.app import AppLoader
 from celery.utils.imports import load_extension_class_names
 from celery.utils.text import match_case
 from kombu import Connection
@@ -24,6 +28,8 @@ from kombu.utils.imports import symbol_by_name
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
+#: `$CELERY_LOADER` in a producer's `celery.env`.
+_EXPORTED_LOADER = "cluster_celery.loader:Loader"
 #: The callbacks of `patch_creation`.
 on_new_app: list[Callable[[Celery], object]] = []
 
@@ -222,6 +228,30 @@ def ignore_environment(app: Celery) -> None:
     _Overrides.of(app).ignores_environment = True
     # A normal assignment would create a setting named `__class__`.
     object.__setattr__(app.conf, "__class__", _SettingsWithoutEnvironment)
+
+
+def has_exported_loader(app: Celery) -> bool:
+    """Return whether a producer's `celery.env` connects ``app``."""
+    return bool(app.loader_cls == _EXPORTED_LOADER)
+
+
+def export_folder() -> Path | None:
+    """Return the folder of the producer's export whose `celery.env` this process has, if there is one."""
+    package = os.environ.get("CELERY_LOADER") == _EXPORTED_LOADER and find_spec("cluster_celery")
+    return Path(package.origin).parents[1] if package and package.origin else None
+
+
+def ignore_export(app: Celery) -> None:
+    """Take ``app`` over from the loader in `celery.env`, whose settings would win over clusterkit's."""
+    if not has_exported_loader(app):
+        return
+    app.loader_cls = AppLoader
+    if loader := vars(app).get("loader"):
+        app.on_after_configure.disconnect(loader._override)
+        loader.__class__ = AppLoader  # a new loader would forget `config_from_object`
+        if app.configured:
+            maps = app.conf.maps
+            del maps[: next(index for index, layer in enumerate(maps) if layer is app.conf.changes)]
 
 
 def forget_connections(app: Celery) -> None:

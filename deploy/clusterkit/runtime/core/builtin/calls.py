@@ -1,17 +1,21 @@
 """The Celery task through which `ClusterExecutor` calls a function of the deployed app on a worker.
 
 Any producer could name any function in a message, so remote calls are opt-in. Workers call only the public
-top-level functions of the modules listed in the app's `clusterkit_callables` setting.
+top-level functions of the modules listed in the app's `clusterkit_callables` setting. The exception
+is a cluster whose inventory allows pickle, where any producer can run any code anyway.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import hashlib
 import importlib
 import inspect
-import itertools
+import json
 import os
 import signal
+import sys
 import time
 import traceback
 from concurrent.futures import BrokenExecutor, CancelledError
@@ -26,6 +30,9 @@ from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
+from clusterkit.runtime.core.builtin import call_values
+from clusterkit.runtime.core.builtin.call_values import EXACT, PICKLED, PLAIN, Encoding
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
@@ -45,21 +52,31 @@ MAX_DELIVERIES: Final = 10
 CHUNK_SIZE: Final = 2**20
 #: Maximum characters of JSON in one call; 1 MiB is reserved for the rest of the message.
 CALL_SIZE: Final = MAX_MESSAGE_SIZE - 2**20
-#: Types whose values are always JSON-serializable.
-_PLAIN: Final = frozenset({int, float, bool, str, type(None)})
+#: Characters of a function's name that lists show.
+_LONGEST_LABEL: Final = 200
+_TOO_LARGE_ADVICE: Final = "save the data where the caller and the workers can read it, and {} its path"
 #: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
 TERMINATED: Final = -(256 - signal.SIGTERM)
 #: Prefix of the key that a worker sets to start a call, or a producer to cancel it. The first write wins.
+#: With a `CALL_SCOPE` in place of the task id, the key cancels all messages of that scope.
 CLAIM: Final = "celery-taskset-meta-claim-"
 STARTED, CANCELLED = b"begun", b"cancelled"  # stored values, shared with other versions
 
 
-def reference(function: Callable[..., Any]) -> str:
+def reference(function: Callable[..., Any] | str) -> str:
     """Return the name under which a worker imports `function`, as `package.module:name`.
 
     Raises:
-        NotCallableError: `function` is a lambda, a nested function, a bound method, or defined in `__main__`.
+        NotCallableError: `function` is a lambda, a nested function, a bound method, or defined in `__main__`,
+            or is a string of another form.
     """
+    if isinstance(function, str):
+        package, _, attribute = function.partition(":")
+        if not all(part.isidentifier() for part in (*package.split("."), *attribute.split("."))):
+            raise NotCallableError(
+                f"{function!r} is not a function's name, such as 'package.module:function'"
+            )
+        return function
     function = _plain(function)
     module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
     if not module or not name:
@@ -77,6 +94,35 @@ def reference(function: Callable[..., Any]) -> str:
     if inspect.ismethod(function) and not isinstance(function.__self__, type):
         raise NotCallableError(f"{module}:{name} is the method of an object; pass a top-level function")
     return f"{module}:{name}"
+
+
+def label(function: Any) -> str:
+    """Return the name under which lists show any callable, as `package.module:name`."""
+    function = _plain(function)
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(named, '__module__', None) or 'builtins'}:{named.__qualname__}"[:_LONGEST_LABEL]
+
+
+def pickle_advice(app: Celery) -> str:
+    """Return what the caller needs to send a function's code."""
+    if call_values.allows_pickle(app):
+        return "install cloudpickle, here and in the deployed app"
+    return (
+        "add pickle to the inventory's `serializers`, which lets every producer run any code on the workers"
+    )
+
+
+def source_digest(module: str) -> str:
+    """Return a hash of the source of an imported module, or "" if it is not imported or has no source."""
+    try:
+        source = inspect.getsource(sys.modules[module])
+    except (KeyError, OSError, TypeError):
+        return ""
+    return hashlib.sha256(source.encode(errors="replace")).hexdigest()[:16]
+
+
+#: A worker's modules do not change.
+_deployed_digest: Final = functools.lru_cache(maxsize=256)(source_digest)
 
 
 def _plain(function: Any) -> Any:
@@ -146,6 +192,10 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
             f"workers do not call {function}: it is not a function, or is not defined in {module} itself."
             " Pass a function, named by the module that defines it and not by one that imports it"
         )
+    return _without_policies(function, target)
+
+
+def _without_policies(function: str, target: Any) -> Callable[..., Any]:
     call: Callable[..., Any] = maybe_evaluate(target)
     if isinstance(call, celery.Task) and (options := task_keys.enforced(call)):
         raise NotCallableError(
@@ -181,11 +231,11 @@ def register(app: Celery) -> None:
             stop: Skip the remaining calls after one fails.
             claim: Check first whether the caller has cancelled the batch, and if so run nothing.
             flat: Treat each item of `calls` as the call's only argument.
-            common: `[args, kwargs]` as JSON, to add to every call.
+            common: `[args, kwargs]` as JSON, to add to every call. In a pickle, the function may follow.
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
-        if claim and not backend.claim(f"{CLAIM}{request.id}", STARTED, request.id, channel):
+        if not _may_start(backend, request, channel, claim=claim):
             # Report it anyway: the sender may have lost the store's reply to its cancellation.
             outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
             outcome["cancelled"] = True
@@ -197,33 +247,78 @@ def register(app: Celery) -> None:
                 )
             )
         else:
-            outcome = _run(app, function, calls, stop=stop, flat=flat, common=common)
+            encoding = request.get(CALL_ENCODING)
+            outcome = _run(app, function, calls, stop=stop, flat=flat, common=common, encoding=encoding)
         outcome["by"] = f"{request.hostname}/{os.getpid()}"
         backend.publish_result(request, _encoded(outcome), channel)
 
 
+def _may_start(backend: Any, request: Any, channel: str, *, claim: bool) -> bool:
+    """Tell the caller that the calls start, and return False if it has cancelled them."""
+    if claim:
+        return bool(backend.claim(f"{CLAIM}{request.id}", STARTED, request.id, channel))
+    if not (scope := request.get(CALL_SCOPE)):
+        return True
+
+    def announce_and_read() -> Any:
+        # Unlike a claim, this does not wait for the store's disk. The order matters: once the caller has set
+        # the key, every chunk that did not see it has been announced.
+        with backend.client.pipeline(transaction=False) as pipe:
+            pipe.publish(channel, kombu_json.dumps({"status": "STARTED", "task_id": request.id}))
+            pipe.get(f"{CLAIM}{scope}")
+            return pipe.execute()[1]
+
+    return bool(backend.ensure(announce_and_read, ()) != CANCELLED)
+
+
 def _run(  # noqa: PLR0913
-    app: Celery, function: str, calls: str | list[Any], *, stop: bool, flat: bool = False, common: str = ""
+    app: Celery,
+    function: str,
+    calls: str | list[Any],
+    *,
+    stop: bool,
+    flat: bool = False,
+    common: str = "",
+    encoding: object = None,
 ) -> dict[str, Any]:
+    """Run the calls, and return their outcome. Its `values` are encoded."""
     try:
-        target = resolve(app, function)
+        codec = call_values.of_message(app, encoding)
+        target = _target(app, function, common, codec)
         # Decoded here, so that the worker's main process only has to read a string.
-        items = kombu_json.loads(calls) if isinstance(calls, str) else calls
-        if common:
-            arguments, keywords = kombu_json.loads(common)
-            target = functools.partial(target, *arguments, **keywords)
+        items = codec.restore(call_values.parse(calls) if isinstance(calls, str) else calls)
     except Exception as error:  # noqa: BLE001 - importing may raise anything
-        return _without_run(error, _traceback(error))
+        if isinstance(error, ModuleNotFoundError):
+            error.args = (f"{error} on the worker; add it to the deployed app or its dependencies",)
+        return _without_run(error)
     started = time.perf_counter()
     values, errors = _call_all(_each_flat if flat else _each, target, items, stop=stop)
-    return {"values": values, "errors": errors, "seconds": time.perf_counter() - started}
+    text = _encoded_values(values, errors, codec)
+    return {
+        "values": text,
+        "errors": {number: _description(error, codec) for number, error in errors.items()},
+        # With the encoding, so that calls with large results get small chunks.
+        "seconds": time.perf_counter() - started,
+        "source": _deployed_digest(function.partition(":")[0]),
+    }
+
+
+def _target(app: Celery, function: str, common: str, codec: Encoding) -> Callable[..., Any]:
+    """Return the function to call, with the arguments that all calls have."""
+    if codec is PICKLED:
+        arguments, keywords, *sent = codec.restore(call_values.parse(common))
+        target = _without_policies(function, *sent) if sent else resolve(app, function)
+    else:
+        target = resolve(app, function)
+        arguments, keywords = call_values.parse(common) if common else ((), {})
+    return functools.partial(target, *arguments, **keywords) if arguments or keywords else target
 
 
 def _call_all(
     each: Callable[..., None], target: Callable[..., Any], items: list[Any], *, stop: bool
-) -> tuple[list[Any], dict[str, Any]]:
+) -> tuple[list[Any], dict[str, BaseException]]:
     values: list[Any] = []
-    errors: dict[str, Any] = {}
+    errors: dict[str, BaseException] = {}
     rest = iter(items)
     while len(values) < len(items):
         try:
@@ -233,7 +328,7 @@ def _call_all(
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code == TERMINATED:
                 raise  # the worker lost its connection; the broker redelivers the message
-            errors[str(len(values))] = _description(error, _traceback(error))
+            errors[str(len(values))] = error
             values.append(None)
             if stop:
                 break
@@ -254,74 +349,79 @@ def _each_flat(target: Callable[..., Any], items: Iterator[Any], values: list[An
         values.append(target(argument))  # noqa: PERF401
 
 
-def _without_run(error: Exception, text: str = "") -> dict[str, Any]:
-    return {"values": [], "errors": {}, "error": _description(error, text), "seconds": 0.0}
+def _without_run(error: Exception) -> dict[str, Any]:
+    return {"values": "[]", "errors": {}, "error": _description(error, PLAIN), "seconds": 0.0}
 
 
-def _traceback(error: BaseException) -> str:
-    return "".join(traceback.format_exception(error))
-
-
-def _description(error: BaseException, text: str) -> dict[str, Any]:
+def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
     kind = type(error)
     try:
-        arguments = kombu_json.loads(kombu_json.dumps(error.args))
-    except (TypeError, ValueError):
+        # Parsed without decoding, because the outcome is encoded as a whole.
+        arguments = json.loads((PLAIN if codec is PLAIN else EXACT).dumps(list(error.args)))
+    except (TypeError, ValueError, RecursionError):
         arguments = [str(error)]
-    return {
+    text = "".join(traceback.format_exception(error)) if error.__traceback__ else ""
+    description = {
         "exc_module": kind.__module__,
         "exc_type": kind.__qualname__,
         "exc_message": size_limits.short_arguments(arguments),
         "traceback": size_limits.shortened(text),
     }
+    if codec is PICKLED:
+        with contextlib.suppress(Exception):  # the other fields then describe it
+            if len(pickled := codec.dumps([error])) <= CHUNK_SIZE:
+                description["pickled"] = json.loads(pickled)
+    return description
 
 
 def _encoded(outcome: dict[str, Any]) -> str:
-    """Serialize `outcome`, the return values and errors of a batch of calls, to JSON.
+    """Return `outcome` as JSON. Its `values` are JSON already."""
+    others = kombu_json.dumps({name: value for name, value in outcome.items() if name != "values"})
+    return f'{others[:-1]}, "values": {outcome["values"]}}}'
 
-    A return value that is too large or not serializable is replaced with an error. The others are kept.
-    """
-    try:
-        text = str(kombu_json.dumps(outcome))
-        if len(text) <= MAX_MESSAGE_SIZE:
+
+def _encoded_values(values: list[Any], errors: dict[str, BaseException], codec: Encoding) -> str:
+    """Return the return `values` as JSON. Add an error for each that is too large or not serializable."""
+    with contextlib.suppress(Exception):  # a value's own code may raise anything
+        if len(text := codec.dumps(values)) <= MAX_MESSAGE_SIZE:
             return text
-    except (TypeError, ValueError, RecursionError):
-        pass
-    for number, value in enumerate(outcome["values"]):
-        if problem := _encoding_error(value):
-            outcome["values"][number] = None
-            outcome["errors"][str(number)] = _description(problem, "")
-    return str(kombu_json.dumps(outcome))
+    texts = []
+    for number, value in enumerate(values):
+        try:
+            text = codec.dumps([value])
+        except Exception as error:  # noqa: BLE001 - as above
+            problem = f"the function returned a value that is not {codec.requirement}: {error}"
+            errors[str(number)], text = TypeError(problem), codec.dumps([None])
+        if len(text) > MAX_MESSAGE_SIZE:
+            problem = f"the result has {len(text):,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
+            errors[str(number)] = ResultTooLargeError(f"{problem}: {_TOO_LARGE_ADVICE.format('return')}")
+            text = codec.dumps([None])
+        texts.append(text[1:-1])
+    return f"[{', '.join(texts)}]"
 
 
-def _encoding_error(value: Any) -> Exception | None:
+def _refusal(codec: Encoding, error: Exception) -> BadInputError:
+    advice = "pass numbers, strings, lists, tuples, dicts, dates, decimals, bytes or NumPy arrays"
+    return BadInputError(
+        f"the arguments are not {codec.requirement}: {error}", next_step="" if codec is PICKLED else advice
+    )
+
+
+def to_json(items: list[Any], codec: Encoding = EXACT) -> str:
+    """Return `items` as a JSON list, or raise `BadInputError` if one is not serializable."""
     try:
-        size_limits.check_result(kombu_json.dumps(value))
-    except ResultTooLargeError as error:
-        return error
-    except (TypeError, ValueError, RecursionError) as error:
-        return TypeError(f"the function returned a value that is not JSON-serializable: {error}")
-    return None
+        return codec.dumps(items)
+    except Exception as error:  # a value's own code may raise anything
+        raise _refusal(codec, error) from error
 
 
-def to_json(value: Any) -> str:
-    """Return `value` as JSON, or raise `BadInputError` if it is not serializable."""
+def check_json(items: list[Any], codec: Encoding = EXACT) -> None:
+    """Raise `BadInputError` if one of `items` is not serializable, or has an array that is too large."""
     try:
-        return str(kombu_json.dumps(value))
-    except (TypeError, ValueError, RecursionError) as error:
-        raise BadInputError(
-            f"the arguments are not JSON-serializable: {error}",
-            next_step="pass numbers, strings, lists, dicts with string keys, dates, decimals or bytes",
-        ) from error
-
-
-def check_json(items: list[Any]) -> None:
-    """Raise `BadInputError` unless all `items` (arguments, or tuples of arguments) are JSON-serializable."""
-    types = set(map(type, items))
-    if types == {tuple}:
-        types = set(map(type, itertools.chain.from_iterable(items)))
-    if not types <= _PLAIN:
-        to_json(items)
+        largest = codec.check(items)
+    except Exception as error:  # as above
+        raise _refusal(codec, error) from error
+    _check_length(largest * 4 // 3)  # in Base64
 
 
 def chunk_size(app: celery.Celery) -> int:
@@ -329,17 +429,17 @@ def chunk_size(app: celery.Celery) -> int:
     return min(CHUNK_SIZE, size_limits.largest(app) // 4)
 
 
-def chunks(items: list[Any], size: int = CHUNK_SIZE) -> Iterator[tuple[str, int]]:
+def chunks(items: list[Any], size: int = CHUNK_SIZE, codec: Encoding = EXACT) -> Iterator[tuple[str, int]]:
     """Split `items` into chunks of `size` characters. Yield each chunk's JSON and number of items.
 
     Raises:
         BadInputError: An item is not JSON-serializable, or is too large on its own.
     """
-    text = to_json(items)
+    text = to_json(items, codec)
     if len(text) > size and len(items) > 1:
         count = max(len(items) * size // len(text), 1)
         for start in range(0, len(items), count):
-            yield from chunks(items[start : start + count], size)
+            yield from chunks(items[start : start + count], size, codec)
     else:
         check_size(text)
         yield text, len(items)
@@ -348,10 +448,14 @@ def chunks(items: list[Any], size: int = CHUNK_SIZE) -> Iterator[tuple[str, int]
 def check_size(text: str) -> None:
     """Raise `BadInputError` if `text`, the JSON of one call, does not fit in a message."""
     # The message embeds the JSON as a string, which escapes these two characters.
-    size = len(text) + text.count('"') + text.count("\\")
+    if 2 * len(text) > CALL_SIZE:
+        _check_length(len(text) + text.count('"') + text.count("\\"))
+
+
+def _check_length(size: int) -> None:
     if size > CALL_SIZE:
         raise BadInputError(
             f"the arguments of a call are {size / 2**20:.1f} MiB of JSON; the limit is"
             f" {CALL_SIZE / 2**20:.0f} MiB",
-            next_step="store the data where workers can read it, and pass its location",
+            next_step=_TOO_LARGE_ADVICE.format("pass"),
         )

@@ -2,16 +2,23 @@
 
 Workers publish the results of all chunks on one pub/sub channel, so a chunk needs no subscription of its own.
 The thread also polls for results, in case it missed a message.
+
+A single call is cancelled by a claim, which decides exactly whether it runs. Other chunks are cancelled by
+their scope, such as one `map`: a claim for each would cost a write to the store's disk.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
+import os
 import selectors
 import socket
+import sys
 import threading
 import time
+import warnings
 from collections import deque
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
@@ -21,11 +28,12 @@ import redis.exceptions
 from celery import uuid
 from celery.states import READY_STATES
 from celery.utils.log import get_logger
-from kombu.utils import json as kombu_json
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
+from clusterkit.runtime.core.builtin import call_values, calls
+from clusterkit.runtime.core.publish import long_texts
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
@@ -50,6 +58,10 @@ _RETRY_INTERVAL: Final = 0.5
 _TICK: Final = 0.5
 #: Results fetched or deleted per command.
 _BATCH: Final = 100
+#: Characters sent before the thread reads results again. The store disconnects a subscriber that lags.
+_BURST: Final = 4 * 2**20
+#: Stands for every scope.
+_ALL: Final = "*"
 _STORE_ERRORS: Final = (redis.exceptions.RedisError, OSError)
 
 #: The calls' return values, and their exceptions by call index.
@@ -77,6 +89,8 @@ class Chunk:
         settle: A callback that receives the list of return values and a dict of call index -> exception.
         claim: Whether ``future`` can still be cancelled after the message was sent.
         future: The call's future, if the chunk consists of a single call.
+        scope: The id under which the chunk can be cancelled together with others.
+        timed_as: The key under which the duration of the calls is recorded. Default: ``function``.
     """
 
     function: str
@@ -88,11 +102,22 @@ class Chunk:
     flat: bool = False
     common: str = ""
     future: Any = None
+    scope: str = ""
+    timed_as: str = ""
     sent_at: float = 0.0
+    started: bool = False
+
+    def start(self) -> None:
+        """Record that a worker has started the calls."""
+        self.started = True
+        if self.future is not None and not self.future.running():
+            with contextlib.suppress(RuntimeError):
+                self.future.set_running_or_notify_cancel()
 
     def cancel(self) -> None:
-        """Mark ``future`` as cancelled and wake its waiters, once no worker can run the call."""
-        Future.cancel(self.future)  # the subclass would ask the result store again
+        """Mark the calls as cancelled and wake their waiters, once no worker can start them."""
+        if self.future is not None:
+            Future.cancel(self.future)  # the subclass would ask the result store again
         self.fail(CancelledError())  # only notifies, unless the future is marked as running
 
     def fail(self, error: BaseException) -> None:
@@ -117,7 +142,7 @@ class Work(Protocol):
         """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
 
     def take_all(self) -> list[Any]:
-        """Remove and return all batches of unsent calls. Each batch has a ``fail`` method."""
+        """Remove and return all batches of unsent calls. Each has the methods ``fail`` and ``cancel``."""
 
     def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
         """Return the calls for the next message, or None if nothing should be sent now.
@@ -138,12 +163,17 @@ class Dispatcher:
         self._backend: backend.Backend = app.tasks[calls.CALL].backend
         self._options: dict[str, Any] = {"queue": queue} if queue else {}
         self._channel = self._backend.get_key_for_task(uuid()).decode()
-        self._makers: dict[str, Maker] = {}
+        self.encoding = call_values.of_sender(app)
+        #: By function and scope.
+        self._makers: dict[tuple[str, str], Maker] = {}
+        #: Module -> the hashes of its deployed source that were compared, or None after a warning.
+        self._compared: dict[str, set[str] | None] = {}
         self._pipeline: Pipeline | None = None
         self._numbers = itertools.count()
         #: Task id -> chunk without a result; only the thread changes it.
         self._sent: dict[str, Chunk] = {}
         self._revoked: deque[str] = deque()
+        self._cancelled_scopes: deque[str] = deque()
         #: Whether the last cancellation failed to reach the store.
         self._store_failed = False
         self._lock = threading.Lock()
@@ -155,10 +185,11 @@ class Dispatcher:
         self._listener: Any = None
         self._polled_at = self._listen_at = 0.0
         self._thread: threading.Thread | None = None
+        self._exited, self._pid = threading.Event(), os.getpid()
         self._waker, self._wakened = socket.socketpair()
         self._waker.setblocking(False)  # noqa: FBT003 - the standard library's signature
         self._wakened.setblocking(False)  # noqa: FBT003
-        self._awake = False
+        self._awake = self._is_exiting = False
 
     # -- called from other threads
 
@@ -168,6 +199,7 @@ class Dispatcher:
             if self._thread is None:
                 # Not a daemon: as with the standard library's executors, exit waits for the calls.
                 self._thread = threading.Thread(target=self._run, name="ClusterExecutor", daemon=False)
+                atexit.register(self._cancel_at_exit)
                 self._thread.start()
             if self._awake:
                 return
@@ -184,15 +216,32 @@ class Dispatcher:
     def join(self) -> None:
         """Wait for the thread to exit."""
         if self._thread is not None:
+            self._exited.wait()  # after Ctrl-C in `join`, Python would take the thread for finished
             self._thread.join()
 
-    def cancel_sent(self) -> None:
-        """Cancel the sent calls that no worker has started. Give up if the result store is unreachable."""
+    def cancel_scope(self, scope: str) -> None:
+        """Cancel the sent chunks of ``scope`` that no worker has started, without waiting.
+
+        The garbage collector may call this, so it takes no lock.
+        """
+        self._cancelled_scopes.append(scope)
+        with contextlib.suppress(OSError):
+            self._waker.send(b".")
+
+    def cancel_all(self) -> None:
+        """Cancel the calls that no worker has started. Give up if the result store is unreachable."""
+        for batch in self._work.take_all():
+            batch.cancel()
+        self.cancel_scope(_ALL)
         for chunk in list(self._sent.values()):
-            if chunk.future is not None and not chunk.future.cancel() and self._store_failed:
+            if chunk.claim and not chunk.future.cancel() and self._store_failed:
                 break  # each further call would wait for the same timeout
-        if self._thread is not None:
-            self.wake()
+
+    def _cancel_at_exit(self) -> None:
+        """Python runs this while the thread is alive only if Ctrl-C has ended its wait for the thread."""
+        if os.getpid() == self._pid:
+            self.cancel_all()
+            self._exited.wait(_TICK)
 
     def _revoke(self, task_id: str) -> bool:
         """Cancel the sent task ``task_id`` in the result store. Return False if a worker may still run it."""
@@ -217,21 +266,32 @@ class Dispatcher:
             self._fail_all(error)
             raise
         finally:
-            self._delete_received()
-            if self._pipeline is not None:
-                self._pipeline.close()
-            self._stop_listening()
+            try:
+                self._delete_received()
+                if self._pipeline is not None:
+                    self._pipeline.close()
+                self._stop_listening()
+            finally:
+                atexit.unregister(self._cancel_at_exit)
+                self._exited.set()
 
     def _finished(self) -> bool:
-        over = self._work.closed or not threading.main_thread().is_alive()
+        is_exiting = not threading.main_thread().is_alive()
+        if is_exiting and not self._is_exiting:
+            self._is_exiting = True
+            # In a shell, the variable has the error of any earlier statement.
+            if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1"):
+                self.cancel_all()
+        over = self._work.closed or is_exiting
         return over and not self._sent and self._work.close_if_idle()
 
     def _round(self) -> None:
         self._listen()
-        self._send()
+        has_more = self._send()
         try:
-            self._wait(_TICK)
+            self._wait(0 if has_more else _TICK)
             self._receive()
+            self._cancel_scopes()
         except _STORE_ERRORS as error:
             self._lose(error)
         while self._revoked:
@@ -241,6 +301,19 @@ class Dispatcher:
             self._publish(self._pipeline.poll)
         if time.monotonic() - self._polled_at > _POLL_INTERVAL:
             self._poll()
+
+    def _cancel_scopes(self) -> None:
+        while self._cancelled_scopes:
+            wanted = self._cancelled_scopes[0]
+            scopes = {chunk.scope for chunk in self._sent.values() if wanted in {chunk.scope, _ALL}} - {""}
+            for scope in scopes:
+                store = self._backend.fail_fast_client
+                store.set(calls.CLAIM + scope, calls.CANCELLED, ex=self._backend.expires or None)
+            self._cancelled_scopes.popleft()
+            self._receive()  # the chunks that started before the write
+            for task_id, chunk in list(self._sent.items()):
+                if chunk.scope in scopes and not chunk.started:
+                    self._sent.pop(task_id).cancel()
 
     def _wait(self, seconds: float) -> None:
         sockets: list[Any] = [self._wakened]
@@ -263,37 +336,49 @@ class Dispatcher:
 
     # -- sending
 
-    def _send(self) -> None:
-        while True:
+    def _send(self) -> bool:
+        """Send the chunks that are due. Return True if more may be due."""
+        size = 0
+        while size < _BURST:
             oldest = next(iter(self._sent.values()), None)
             waited = time.monotonic() - oldest.sent_at if oldest else 0.0
             chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
             if chunk is None:
-                return
+                return False
+            size += len(chunk.calls) + len(chunk.common)
             self._publish(self._dispatch, chunk)
+        return True
+
+    def _maker(self, function: str, scope: str) -> Maker:
+        if (function, scope) not in self._makers:
+            if len(self._makers) >= _BATCH:
+                self._makers.clear()
+            headers = {CALL_ENCODING: self.encoding.name, CALL_SCOPE: scope}
+            options = {
+                **self._options,
+                "shadow": function,
+                "argsrepr": f"({function}, ...)",
+                "headers": headers,
+            }
+            self._makers[function, scope] = Maker(self._app, self._app.tasks[calls.CALL], options)
+        return self._makers[function, scope]
 
     def _dispatch(self, chunk: Chunk) -> None:
         task_id, function = uuid(), chunk.function
         chunk.sent_at = time.monotonic()
         self._sent[task_id] = chunk  # first, so that any error below can fail the chunk
-        maker = self._makers.get(function)
-        if maker is None:
-            options = {**self._options, "argsrepr": f"({function}, ...)"}
-            maker = self._makers[function] = Maker(self._app, self._app.tasks[calls.CALL], options)
+        maker = self._maker(function, chunk.scope)
         if self._pipeline is None:
             deadline = self._app.conf.get("clusterkit_publish_deadline")
             self._pipeline = Pipeline(self._app, self, window=WINDOW, timeout=deadline)
-        args = (
-            function,
-            chunk.calls,
-            self._channel,
-            chunk.stop,
-            chunk.claim,
-            chunk.flat,
-            chunk.common,
-        )
+        number = next(self._numbers)
+        others = (self._channel, chunk.stop, chunk.claim, chunk.flat, chunk.common)
         try:
-            message = maker.message(next(self._numbers), task_id, args, {})
+            message = long_texts.message(
+                self._app.tasks[calls.CALL],
+                chunk.calls,
+                lambda text: maker.message(number, task_id, (function, text, *others), {}),
+            )
         except MessageTooLargeError as error:  # the shared arguments plus one large call
             self._sent.pop(task_id).fail(error)
             return
@@ -400,9 +485,8 @@ class Dispatcher:
             return
         chunk = self._sent.get(task_id)
         if status == "STARTED":
-            if chunk is not None and chunk.future is not None and not chunk.future.running():
-                with contextlib.suppress(RuntimeError):
-                    chunk.future.set_running_or_notify_cancel()
+            if chunk is not None:
+                chunk.start()
             return
         if status not in READY_STATES:
             return  # the worker lost its connection, and the message will be redelivered
@@ -432,16 +516,36 @@ class Dispatcher:
         self._processes[result["by"]] = time.monotonic()
         if result.get("error"):
             return chunk.failed(self._exception(result["error"], result["error"]["traceback"]))
-        values = result["values"]
-        self._work.measured(chunk.function, len(values), result["seconds"])
+        self._compare_source(chunk.function, result.get("source", ""))
+        values = self.encoding.restore(result["values"])
+        self._work.measured(chunk.timed_as or chunk.function, len(values), result["seconds"])
         errors = {
             int(number): self._exception(error, error["traceback"])
             for number, error in result["errors"].items()
         }
         return values, errors
 
+    def _compare_source(self, function: str, deployed: str) -> None:
+        """Warn once if the caller has other source for the module of ``function`` than a worker."""
+        module = function.partition(":")[0]
+        compared = self._compared.setdefault(module, set())
+        if compared is None or not deployed or deployed in compared or call_values.has_sent_code(function):
+            return
+        compared.add(deployed)
+        if calls.source_digest(module) not in {"", deployed}:
+            self._compared[module] = None
+            warnings.warn(
+                f"the workers run another version of the module {module} than this program has, so {function}"
+                " may give other results there. Release the app, or use clusterkit dev",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+
     def _exception(self, stored: dict[str, Any], text: str | None) -> BaseException:
         error: BaseException = self._backend.exception_to_python(stored)
+        if self.encoding is call_values.PICKLED and "pickled" in stored:
+            with contextlib.suppress(Exception):  # such as a class whose `__init__` needs more arguments
+                (error,) = self.encoding.restore(stored["pickled"])
         if text:
             error.__cause__ = RemoteTraceback(text)
         return error
@@ -457,7 +561,7 @@ class Dispatcher:
 
 def _decode(data: bytes) -> dict[str, Any]:
     try:
-        meta: dict[str, Any] = stored_results.decode(data, loads=kombu_json.loads)
+        meta: dict[str, Any] = stored_results.decode(data, loads=call_values.parse)
     except Exception as error:  # noqa: BLE001 - decoders of an app's own types may raise anything
         meta = {**stored_results.decode(data), "result": error}
     return meta

@@ -16,6 +16,7 @@ from kombu import serialization
 from kombu.utils import json as kombu_json
 from kombu.utils.encoding import ensure_bytes, safe_repr
 
+from clusterkit.runtime.compat.app import numpy_types
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.core.store.chords import ChordBackend
 
@@ -67,7 +68,8 @@ class EncodingBackend(ChordBackend):
 
     def preview(self, value: Any, depth: int = _DEPTH) -> Any:
         """Return ``value`` with a `repr` in place of each part that JSON cannot represent."""
-        with contextlib.suppress(TypeError, ValueError, RecursionError):
+        # An array's bytes would double the size of the stored result.
+        with contextlib.suppress(TypeError, ValueError, RecursionError), numpy_types.unregistered():
             kombu_json.dumps(value)
             return value
         if isinstance(value, BaseException):

@@ -16,10 +16,15 @@ from kombu.utils import json
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.core.builtin import call_values, calls
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels
+
+
+def run(*args: Any, **options: Any) -> dict[str, Any]:
+    """Return the outcome that a worker publishes."""
+    return json.loads(calls._encoded(calls._run(*args, **options)))
 
 
 def test_functions_and_tasks_are_named_by_module_and_name() -> None:
@@ -108,16 +113,15 @@ def test_nothing_is_called_until_the_app_opts_in_a_module() -> None:
 def test_an_unserializable_value_fails_only_its_own_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
-    outcome = calls._run(app, "builtins:iter", [["ab"]], stop=False)
-    outcome["values"] += [1]
-    text = calls._encoded(outcome)
-    assert '"values": [null, 1]' in text
-    assert "not JSON-serializable" in text
+    outcome = run(app, "builtins:getattr", [["", "upper"], [1, "real"]], stop=False)
+    assert outcome["values"] == [None, 1]
+    assert "not JSON-serializable" in outcome["errors"]["0"]["exc_message"][0]
 
 
 def test_an_oversized_value_fails_only_its_own_call() -> None:
-    outcome = {"values": ["x" * MAX_MESSAGE_SIZE, "small"], "errors": {}}
-    published = json.loads(calls._encoded(outcome))
+    app = configure(Celery("unit", set_as_current=False))
+    app.conf.clusterkit_callables = ["builtins"]
+    published = run(app, "builtins:format", [["", str(MAX_MESSAGE_SIZE)], ["small"]], stop=False)
     assert published["values"] == [None, "small"]
     assert published["errors"]["0"]["exc_type"] == "ResultTooLargeError"
 
@@ -125,17 +129,17 @@ def test_an_oversized_value_fails_only_its_own_call() -> None:
 def test_map_stops_at_the_first_failed_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
-    every = calls._run(app, "builtins:divmod", [[1, 1], [1, 0], [2, 1]], stop=False)
-    assert (every["values"], list(every["errors"])) == ([(1, 0), None, (2, 0)], ["1"])
-    assert calls._run(app, "builtins:divmod", [[1, 0], [2, 1]], stop=True)["values"] == [None]
+    every = run(app, "builtins:divmod", [[1, 1], [1, 0], [2, 1]], stop=False)
+    assert (every["values"], list(every["errors"])) == ([[1, 0], None, [2, 0]], ["1"])
+    assert run(app, "builtins:divmod", [[1, 0], [2, 1]], stop=True)["values"] == [None]
 
 
 def test_termination_propagates_but_sys_exit_is_an_outcome() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["sys"]
     with pytest.raises(SystemExit):
-        calls._run(app, "sys:exit", [[calls.TERMINATED]], stop=False)
-    assert calls._run(app, "sys:exit", [[3]], stop=False)["errors"]["0"]["exc_message"] == [3]
+        run(app, "sys:exit", [[calls.TERMINATED]], stop=False)
+    assert run(app, "sys:exit", [[3]], stop=False)["errors"]["0"]["exc_message"] == [3]
 
 
 @pytest.mark.parametrize("error", [Ignore, Reject, Retry])
@@ -147,7 +151,7 @@ def test_celery_control_exceptions_are_errors_of_the_call(
 
     monkeypatch.setattr(calls, "resolve", lambda *_: raising)
     app = Celery("unit", set_as_current=False)
-    outcome = calls._run(app, "m:f", [[], []], stop=False)
+    outcome = run(app, "m:f", [[], []], stop=False)
     assert [outcome["errors"][number]["exc_type"] for number in "01"] == [error.__name__] * 2
 
 
@@ -169,7 +173,7 @@ def test_accepts_a_list_or_json_and_shared_arguments(
 
     monkeypatch.setattr(calls, "resolve", lambda *_: pair)
     app = Celery("unit", set_as_current=False)
-    outcome = calls._run(app, "m:f", given, stop=True, **form)
+    outcome = run(app, "m:f", given, stop=True, **form)
     first = 1 if "[[1, 3]]" not in str(form) else [1, 3]
     assert (outcome["errors"], outcome["values"][0]) == ({}, [first, 2])
     assert outcome["values"][1][1] in {2, 4}
@@ -185,11 +189,11 @@ def test_later_calls_run_after_any_exception(form: dict[str, Any], monkeypatch: 
     monkeypatch.setattr(calls, "resolve", lambda *_: picky)
     app = Celery("unit", set_as_current=False)
     given = "[1, 2, 3]" if form["flat"] else "[[1], [2], [3]]"
-    outcome = calls._run(app, "m:f", given, stop=False, **form)
+    outcome = run(app, "m:f", given, stop=False, **form)
     assert (outcome["values"], list(outcome["errors"])) == ([1, None, 3], ["1"])
 
 
-def test_a_worker_reads_the_values_that_celery_would_have_read() -> None:
+def test_a_worker_reads_the_values_that_were_sent() -> None:
     values = [
         None,
         1.5,
@@ -204,7 +208,7 @@ def test_a_worker_reads_the_values_that_celery_would_have_read() -> None:
     [(text, count)] = calls.chunks(values)
     message = json.loads(json.dumps([["m:f", text], {}, {}]))
     assert count == len(values)
-    assert json.loads(message[0][1]) == json.loads(json.dumps([[values], {}, {}]))[0][0]
+    assert call_values.parse(message[0][1]) == values
 
 
 class FakeStore:
@@ -241,7 +245,7 @@ def test_reports_an_outcome_for_calls_that_do_not_run(
     assert words in store.published[0]["error"]["exc_message"][0]
 
 
-@pytest.mark.parametrize("items", [[object()], [1, {2}], [(1, 2), (1, object())], [[1, {(1, 2): 3}]]])
+@pytest.mark.parametrize("items", [[object()], [1, {2}], [(1, 2), (1, object())], [[1, {frozenset(): 3}]]])
 def test_refuses_unserializable_arguments(items: list[Any]) -> None:
     with pytest.raises(BadInputError, match="JSON"):
         calls.check_json(items)
@@ -261,4 +265,4 @@ def test_refuses_a_call_that_exceeds_the_message_limit() -> None:
     with pytest.raises(BadInputError, match=r"15\.0 MiB of JSON; the limit is 15"):
         list(calls.chunks(["x" * calls.CALL_SIZE]))
     with pytest.raises(BadInputError, match="MiB"):
-        calls.check_size(calls.to_json('"' * (calls.CALL_SIZE // 2)))
+        calls.check_size(calls.to_json(['"' * (calls.CALL_SIZE // 2)]))

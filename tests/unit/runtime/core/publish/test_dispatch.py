@@ -9,8 +9,9 @@ import os
 import resource
 import threading
 import time
+import zlib
 from collections.abc import Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -21,8 +22,9 @@ from celery import Celery
 from celery.backends.base import Backend
 
 from clusterkit.runtime.configuration import configure, protect
+from clusterkit.runtime.core.builtin import call_values
 from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
 from clusterkit.runtime.executor import CallFuture, _Submitted, _Work
 
 
@@ -31,6 +33,7 @@ class Store:
 
     def __init__(self, app: Celery) -> None:
         self.exception_to_python = Backend(app).exception_to_python
+        self.remove_pending_result = Mock()
         self.deleted: list[set[Any]] = []
         self.fail_fast_client = SimpleNamespace(
             pubsub=self.away, delete=lambda *keys: self.deleted.append(set(keys))
@@ -182,7 +185,7 @@ def test_call_is_not_sent_while_it_is_being_cancelled(
 ) -> None:
     call, cancel = single_call(), Future.cancel
     dispatcher._pipeline = pipeline = Mock()
-    dispatcher._makers["m:f"] = Mock()
+    dispatcher._makers["m:f", ""] = Mock()
 
     def interrupted(future: Future[Any]) -> bool:
         monkeypatch.setattr(Future, "cancel", cancel)
@@ -218,10 +221,56 @@ def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher
     dispatcher._app.backend.claim = away
     for name in ("a", "b"):
         dispatcher._sent[name] = chunk([[1]], [])
+        dispatcher._sent[name].claim = True
         dispatcher._sent[name].future = future = CallFuture[Any]()
         future.revoke = functools.partial(dispatcher._revoke, name)
-    dispatcher.cancel_sent()
+    dispatcher.cancel_all()
     assert len(keys_claimed) == 1
+
+
+def test_a_scope_is_cancelled_once_the_store_is_back(dispatcher: Dispatcher) -> None:
+    settled: dict[str, Settled] = {"waiting": [], "started": [], "other": []}
+    for name, outcomes in settled.items():
+        dispatcher._sent[name] = chunk([[1]], outcomes)
+        dispatcher._sent[name].scope = "another map" if name == "other" else "map"
+    dispatcher._take(b'{"status": "STARTED", "task_id": "started"}')
+    store = dispatcher._app.backend
+    store.expires, store.fail_fast_client.set = 60, Mock(side_effect=[redis.exceptions.ConnectionError, True])
+    dispatcher.cancel_scope("map")
+    dispatcher._round()
+    assert len(dispatcher._sent) == 3
+    dispatcher._listen_at = time.monotonic() + 3_600
+    dispatcher._round()
+    assert list(dispatcher._sent) == ["started", "other"]
+    assert isinstance(settled["waiting"][0][1][0], CancelledError)
+    store.fail_fast_client.set.assert_called_with("celery-taskset-meta-claim-map", b"cancelled", ex=60)
+
+
+def test_a_caller_that_sent_json_unpickles_no_result(dispatcher: Dispatcher) -> None:
+    pickled = json.loads(call_values.PICKLED.dumps([LookupError()]))
+    error = {"exc_module": "builtins", "exc_type": "OSError", "exc_message": [], "traceback": ""}
+    result = {"values": pickled, "errors": {"0": error | {"pickled": pickled}}, "seconds": 1, "by": "n"}
+    values, errors = dispatcher._outcomes(chunk([[1]], []), {"status": "SUCCESS", "result": result})
+    assert (values, type(errors[0])) == (pickled, OSError)
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_a_long_text_arrives_unchanged(dispatcher: Dispatcher, compression: str | None) -> None:
+    dispatcher._pipeline = pipeline = Mock()
+    dispatcher._options["compression"] = compression
+    long = chunk([['a "text" \\ \n \x7f \u20ac' * 10_000]], [])
+    dispatcher._dispatch(long)
+    message = pipeline.send.call_args.args[0]
+    assert json.loads(zlib.decompress(message.body) if compression else message.body)[0][1] == long.calls
+    assert (message.notice[2][0][1] == long.calls) == bool(compression), "the encoder skips the text"
+
+
+def test_a_long_text_that_exceeds_the_limit_is_not_sent(dispatcher: Dispatcher) -> None:
+    settled: Settled = []
+    dispatcher._pipeline = pipeline = Mock()
+    dispatcher._dispatch(chunk([["x" * 2**24]], settled))
+    assert isinstance(settled[0][1][0], MessageTooLargeError)
+    pipeline.send.assert_not_called()
 
 
 def test_worker_process_expires_after_a_minute_without_results(dispatcher: Dispatcher) -> None:

@@ -1,0 +1,422 @@
+"""Numeric work from a script: cancelling, exact values, pickled calls, joblib and BLAS threads."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import os
+import signal
+import subprocess
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import CancelledError
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import computeapp
+import joblib
+import numpy as np
+import psutil
+import pytest
+from celery import Celery, chord
+
+from clusterkit.ops.config import plain_celery
+from clusterkit.ops.inventory.model import Producer
+from clusterkit.ops.operations.access import producers
+from clusterkit.ops.remote import session
+from clusterkit.runtime.configuration import configure, join
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
+from clusterkit.runtime.executor import ClusterExecutor
+from clusterkit.runtime.joblib_backend import ClusterBackend
+from clusterkit.runtime.util import capacity
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import ENTRY, Workers
+from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, printed_lines
+from tests.support.inputs import computepackages
+from tests.support.lab.labcluster import MEASUREMENTS
+
+pytestmark = pytest.mark.live_services()
+SLOTS = 2
+#: The calls of `computeapp.held` that start before it is released.
+STARTED = 4 + SLOTS
+
+
+@contextlib.contextmanager
+def node(
+    cluster: LiveCluster, queue: str, folder: Path, *serializers: str, **variables: str
+) -> Iterator[Workers]:
+    with contextlib.closing(Workers(cluster, queue, folder, "computeapp")) as workers:
+        for name in ("numpy", "cloudpickle", "joblib"):
+            (folder / "modules" / name).symlink_to(Path(find_spec(name).origin).parent)
+        workers.file = replace(workers.file, serializers=serializers)
+        variables |= {"CLUSTERKIT_APP": "computeapp:app", "C_FORCE_ROOT": "1"}
+        workers.wait_until_ready(workers.launch(ENTRY, f"--concurrency={SLOTS}", **variables))
+        yield workers
+
+
+@pytest.fixture(scope="module")
+def workers(cluster: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workers]:
+    """A node of the queue `default`, without pickle."""
+    with node(cluster, "default", tmp_path_factory.mktemp("json")) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def pickling(cluster: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workers]:
+    """A node of the queue `io`, with pickle."""
+    with node(cluster, "io", tmp_path_factory.mktemp("pickle"), "pickle") as started:
+        yield started
+
+
+@pytest.fixture
+def executor(app: Celery, workers: Workers) -> Iterator[ClusterExecutor]:
+    executor = ClusterExecutor(app=app)
+    yield executor
+    executor.shutdown(wait=False, cancel_futures=True)
+
+
+@pytest.fixture
+def trusted(cluster: LiveCluster) -> Iterator[Celery]:
+    """A producer whose cluster file allows pickle."""
+    file = replace(cluster.file("producer"), serializers=("pickle",))
+    with join(configure(Celery("trusted", set_as_current=False)), file) as app:
+        app.conf.clusterkit_publish_deadline = WAIT_TIMEOUT
+        yield app
+
+
+class Held:
+    """Observes and releases the calls of `computeapp.held`."""
+
+    def __init__(self, cluster: LiveCluster, workers: Workers, store: Any) -> None:
+        self._cluster, self._store, self._folder, self._queue = cluster, store, workers.folder, workers.queue
+        self._earlier = set(store.keys(f"{calls.CLAIM}*"))
+        (self._folder / "runs").write_text("")
+        (self._folder / "released").unlink(missing_ok=True)
+
+    @property
+    def runs(self) -> int:
+        return len((self._folder / "runs").read_text().split())
+
+    def wait_until_busy(self) -> None:
+        eventually(lambda: self.runs >= STARTED, what="every slot holds a call")
+        eventually(lambda: self._cluster.waiting(self._queue) > 20, what="more calls are sent")
+
+    def wait_until_cancelled(self) -> None:
+        def is_cancelled() -> bool:
+            keys = set(self._store.keys(f"{calls.CLAIM}*")) - self._earlier
+            return bool(keys) and calls.CANCELLED in self._store.mget(keys)
+
+        eventually(is_cancelled, what="the store has the cancellation")
+
+    def release(self) -> None:
+        (self._folder / "released").touch()
+
+    def final_runs(self, app: Celery) -> int:
+        self.release()
+        eventually(lambda: not self._cluster.waiting(self._queue), what="the queue is empty")
+        app.send_task("clusterkit.probe", queue=self._queue, ignore_result=False).get(timeout=WAIT_TIMEOUT)
+        return self.runs
+
+
+@pytest.fixture
+def held(cluster: LiveCluster, workers: Workers) -> Iterator[Held]:
+    with session.store(cluster.model) as store:
+        observer = Held(cluster, workers, store)
+        yield observer
+        observer.release()
+
+
+def environment(cluster: LiveCluster, **variables: str) -> dict[str, str]:
+    own = {CONFIG_VARIABLE: str(cluster.model.state_dir / "client.json"), "PYTHONPATH": str(APP_MODULES)}
+    return ENVIRONMENT | own | variables
+
+
+IMPORTS = """
+import signal, time
+from concurrent.futures import ProcessPoolExecutor
+from clusterkit.runtime import ClusterExecutor
+from computeapp import held
+signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+INTERRUPTED = {
+    "in map": "with ClusterExecutor() as executor: list(executor.map(held, range(200)))",
+    "in the block": "with ClusterExecutor() as pool: kept = pool.map(held, range(200)); time.sleep(600)",
+    "in shutdown": "with ClusterExecutor() as executor: executor.map(held, range(200))",
+    "without a block": "kept = ClusterExecutor().map(held, range(200)); time.sleep(600)",
+    "at exit": "executor = ClusterExecutor(); executor.map(held, range(200))",
+}
+
+
+@pytest.mark.parametrize(
+    "place", [pytest.param(name, marks=[pytest.mark.gate] * (name == "in map")) for name in INTERRUPTED]
+)
+def test_ctrl_c_stops_the_calls_that_have_not_started(
+    place: str, cluster: LiveCluster, app: Celery, held: Held
+) -> None:
+    command = [sys.executable, "-c", IMPORTS + INTERRUPTED[place]]
+    with subprocess.Popen(command, env=environment(cluster), stderr=subprocess.PIPE, text=True) as script:
+        try:
+            held.wait_until_busy()
+            script.send_signal(signal.SIGINT)
+            held.wait_until_cancelled()
+            held.release()
+            assert "KeyboardInterrupt" in script.communicate(timeout=WAIT_TIMEOUT)[1]
+        finally:
+            script.kill()
+    assert held.final_runs(app) == STARTED
+
+
+@pytest.mark.long
+def test_ctrl_c_runs_no_more_calls_than_a_process_pool(
+    cluster: LiveCluster, app: Celery, workers: Workers, held: Held
+) -> None:
+    counts = {}
+    for kind in ("ProcessPoolExecutor", "ClusterExecutor"):
+        (workers.folder / "runs").write_text("")
+        held.release()
+        program = f"""{IMPORTS}
+with {kind}({SLOTS}) as executor:
+    for number in executor.map(held, range(200)):
+        if number == 19:
+            signal.raise_signal(signal.SIGINT)
+"""
+        variables = environment(cluster, RUNS=str(workers.folder / "runs"))
+        done = subprocess.run(
+            [sys.executable, "-c", program], env=variables, timeout=WAIT_TIMEOUT, check=False
+        )
+        assert done.returncode == -signal.SIGINT
+        counts[kind] = held.final_runs(app)
+    MEASUREMENTS.append(f"calls run of 200, with Ctrl-C after the 20th result: {counts}")
+    assert 20 <= counts["ClusterExecutor"] <= counts["ProcessPoolExecutor"] + SLOTS
+
+
+@pytest.mark.gate
+def test_break_cancels_only_its_own_map(app: Celery, executor: ClusterExecutor, held: Held) -> None:
+    for _ in executor.map(computeapp.held, range(60), timeout=WAIT_TIMEOUT):
+        held.wait_until_busy()
+        other = executor.map(computeapp.echo, range(3), timeout=WAIT_TIMEOUT)
+        break
+    held.wait_until_cancelled()
+    held.release()
+    assert list(other) == [0, 1, 2]
+    assert held.final_runs(app) == STARTED
+
+
+@pytest.mark.gate
+def test_cancel_futures_keeps_the_results_of_started_calls(
+    app: Celery, executor: ClusterExecutor, held: Held, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = executor.map(computeapp.held, range(60), timeout=WAIT_TIMEOUT)
+    held.wait_until_busy()
+    executor._work.measured("computeapp:echo", 1, 0.02)
+    with monkeypatch.context() as paused:  # so that the calls share messages
+        paused.setattr(executor._work, "next_chunk", lambda *_: None)
+        futures = [executor.submit(computeapp.echo, number) for number in range(100)]
+    eventually(futures[10].running, what="calls that share a message are sent")
+    executor.shutdown(wait=False, cancel_futures=True)
+    assert isinstance(futures[10].exception(WAIT_TIMEOUT), CancelledError)
+    assert held.final_runs(app) == STARTED
+    assert list(itertools.islice(values, STARTED)) == list(range(STARTED))
+    with pytest.raises(CancelledError):
+        next(values)
+
+
+CONNECTED = """
+import sys
+from celery import Celery, current_app
+from clusterkit.runtime import ClusterExecutor, configure, connect
+
+def call(**options):
+    with ClusterExecutor(**options) as executor:
+        print(executor.submit("computeapp:echo", {1: (2,)}).result(), flush=True)
+
+app = Celery("own")
+app.conf.task_default_priority = 3
+app.send_task("clusterkit.probe", ignore_result=True)
+call()
+call(app=app)
+assert current_app.main == "own"
+call(app=connect(app))
+assert app.conf.task_default_priority == 3 and hasattr(app.backend, "fail_fast_client")
+call(app=connect(configure(Celery("new"))))
+call(app=connect())
+assert "computeapp" not in sys.modules
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("way", ["celery.env", "run"])
+def test_works_with_celery_env_and_run(
+    cluster: LiveCluster, workers: Workers, tmp_path: Path, way: str
+) -> None:
+    file, command = cluster.file("producer"), [sys.executable, "-P", "-c", CONNECTED]
+    if way == "run":
+        command[:0], variables = (
+            [BIN / "clusterkit", "run", "--cluster", cluster.directory, "--"],
+            ENVIRONMENT,
+        )
+    else:
+        texts = plain_celery.texts(Producer(name="client"), file, str(tmp_path))
+        producers.write_texts(tmp_path, texts | producers.connection_texts(file))
+        variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
+    assert printed_lines(command, variables, ROOT if way == "run" else tmp_path) == ["{1: (2,)}"] * 5
+
+
+@pytest.mark.gate
+def test_lists_show_the_functions_name(workers: Workers, executor: ClusterExecutor) -> None:
+    assert executor.submit(computeapp.echo, 1).result(WAIT_TIMEOUT) == 1
+    (name,) = workers.nodes
+    eventually(lambda: "Task computeapp:echo[" in workers.log(name), what="the log names the function")
+
+
+@pytest.mark.gate
+def test_warns_once_if_the_deployed_module_differs(
+    executor: ClusterExecutor, app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", RuntimeWarning)
+        assert executor.submit(computeapp.echo, 1).result(WAIT_TIMEOUT) == 1
+        assert not caught
+        (edited := tmp_path / "computeapp.py").write_text(Path(computeapp.__file__).read_text() + "k = 3\n")
+        monkeypatch.setattr(computeapp, "__file__", str(edited))
+        with ClusterExecutor(app=app) as later:
+            assert list(later.map(computeapp.echo, range(3), chunksize=1, timeout=WAIT_TIMEOUT)) == [0, 1, 2]
+    (warning,) = caught
+    assert "another version of the module computeapp" in str(warning.message)
+
+
+VALUES = [np.arange(6.0).reshape(2, 3).T, np.int64(3), np.float64(0.5), {1: "a", "1": ("b",)}, Counter("aab")]
+
+
+@pytest.mark.gate
+def test_values_arrive_as_they_were_sent(executor: ClusterExecutor) -> None:
+    assert repr(list(executor.map(computeapp.echo, VALUES, timeout=WAIT_TIMEOUT))) == repr(VALUES)
+    assert repr(executor.submit(computeapp.echo, value=VALUES).result(WAIT_TIMEOUT)) == repr(VALUES)
+
+
+@pytest.mark.gate
+def test_tasks_take_and_return_numpy_values(app: Celery, workers: Workers) -> None:
+    first, second, last = (app.signature("returned", args) for args in ([VALUES[0]], [VALUES[1]], []))
+    assert repr(first.delay().get(timeout=WAIT_TIMEOUT)) == repr(VALUES[0])
+    workflow = chord([first | last.clone(), second], last, app=app)
+    assert repr(workflow.delay().get(timeout=WAIT_TIMEOUT)) == repr(VALUES[:2])
+
+
+def test_an_oversized_array_needs_a_path(executor: ClusterExecutor) -> None:
+    with pytest.raises(BadInputError, match="pass its path"):
+        executor.map(computeapp.echo, [1, np.zeros(2**21)])
+    with pytest.raises(ResultTooLargeError, match="return its path"):
+        executor.submit(computeapp.zeros, 2**21).result(WAIT_TIMEOUT)
+
+
+class Touch:
+    """Creates a file when it is unpickled."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __reduce__(self) -> Any:
+        return Path.touch, (self.path,)
+
+
+@pytest.mark.gate
+def test_without_pickle_a_pickled_call_is_refused_and_not_loaded(
+    app: Celery, trusted: Celery, workers: Workers, pickling: Workers, tmp_path: Path
+) -> None:
+    marker = Touch(tmp_path / "loaded")
+    with ClusterExecutor(app=trusted) as executor:
+        for function in (computeapp.echo, "computeapp:echo", lambda _: marker):
+            with pytest.raises(NotCallableError, match="do not load a pickled call"):
+                executor.submit(function, marker).result(WAIT_TIMEOUT)
+    assert not marker.path.exists()
+    with pytest.raises(NotCallableError, match="add pickle to the inventory"):
+        ClusterExecutor(app=app).submit(lambda: 1)
+    with pytest.raises(NotCallableError, match="add pickle to the inventory"):
+        ClusterBackend(app=app)
+    with ClusterExecutor(app=trusted, queue="io") as executor:
+        executor.submit(computeapp.echo, marker).result(WAIT_TIMEOUT)
+    assert marker.path.exists()
+
+
+@pytest.mark.gate
+def test_with_pickle_any_function_and_value_can_be_sent(trusted: Celery, pickling: Workers) -> None:
+    def refuse(limit: int) -> None:
+        error = computeapp.OutOfRangeError("too high")
+        error.limit = limit
+        raise error
+
+    with ClusterExecutor(app=trusted, queue="io") as executor:
+        run = functools.partial(executor.map, timeout=WAIT_TIMEOUT)
+        assert list(run(lambda a, b: {a + b}, range(500), range(500))) == [{2 * n} for n in range(500)]
+        futures = [executor.submit(lambda base=base: base + 1) for base in range(3)]
+        assert [future.result(WAIT_TIMEOUT) for future in futures] == [1, 2, 3]
+        assert repr(list(run("computeapp:echo", VALUES, chunksize=2))) == repr(VALUES)
+        assert executor.submit(computeapp.returned, {4}).result(WAIT_TIMEOUT) == {4}
+        error = executor.submit(refuse, 7).exception(WAIT_TIMEOUT)
+        assert (type(error), error.limit) == (computeapp.OutOfRangeError, 7)
+        assert "in refuse" in str(error.__cause__)
+        assert "not picklable" in str(executor.submit(lambda: (n for n in ())).exception(WAIT_TIMEOUT))
+
+
+@pytest.mark.gate
+def test_joblib_runs_on_the_cluster(trusted: Celery, pickling: Workers) -> None:
+    with joblib.parallel_config(backend=ClusterBackend(app=trusted, queue="io")):
+        parallel = joblib.Parallel(timeout=WAIT_TIMEOUT)
+        with pytest.raises(ZeroDivisionError):
+            parallel(joblib.delayed(divmod)(1, number) for number in range(3))
+        with pytest.raises(BadInputError, match="not picklable"):
+            parallel(joblib.delayed(id)(item) for item in [*range(150), (n for n in ())])
+        results = parallel(joblib.delayed(lambda n: (n, os.getpid()))(number) for number in range(300))
+    assert [number for number, _ in results] == list(range(300))
+    assert os.getpid() not in {pid for _, pid in results}
+    assert "Task builtins:divmod[" in pickling.log(*pickling.nodes)
+
+
+SEARCH = """
+import joblib, json
+from sklearn.datasets import load_digits
+from sklearn.model_selection import GridSearchCV
+from sklearn.svm import SVC
+from clusterkit.runtime.joblib_backend import ClusterBackend
+
+def print_scores():
+    grid = {"C": [0.1, 10], "gamma": [0.001, 0.0001], "class_weight": [None, {0: 5, 8: 0.1}]}
+    search = GridSearchCV(SVC(), grid, cv=3).fit(*load_digits(return_X_y=True))
+    print(json.dumps(search.cv_results_["mean_test_score"].tolist()))
+
+print_scores()
+with joblib.parallel_config(backend=ClusterBackend(queue="cpu")):
+    print_scores()
+"""
+
+
+@pytest.mark.long
+def test_grid_search_gives_the_scores_of_a_local_run(cluster: LiveCluster, tmp_path: Path) -> None:
+    path = os.pathsep.join([str(computepackages.installed()), str(tmp_path / "modules")])
+    file = tmp_path / "client.json"
+    file.write_text(json.dumps(replace(cluster.file("producer"), serializers=("pickle",)).to_json()))
+    variables = environment(cluster, PYTHONPATH=path) | {CONFIG_VARIABLE: str(file)}
+    with node(cluster, "cpu", tmp_path, "pickle", PYTHONPATH=path) as workers:
+        local, remote = map(json.loads, printed_lines([sys.executable, "-c", SEARCH], variables))
+        assert "_fit_and_score[" in workers.log(*workers.nodes)
+    MEASUREMENTS.append(f"GridSearchCV: local {local}, on the cluster {remote}")
+    assert len(set(local)) > 1
+    assert remote == local
+
+
+def test_pool_processes_share_the_cores_among_their_blas_threads(cluster: LiveCluster) -> None:
+    cluster.start("worker-cpu")
+    pool = psutil.Process(cluster.pid_of("worker-cpu")).children()
+    assert len(pool) >= capacity.cores_of(Path("/"))
+    variables = pool[0].environ()
+    assert variables["OMP_NUM_THREADS"] == "1"
+    program = "import os, numpy; numpy.linalg.inv(numpy.eye(500)); print(len(os.listdir('/proc/self/task')))"
+    assert printed_lines([sys.executable, "-c", program], variables) == ["1"]
