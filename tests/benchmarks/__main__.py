@@ -36,6 +36,7 @@ from tests.benchmarks.workloads import (
     collect,
     cpu,
     cpumap,
+    dask,
     drain,
     idle,
     latency,
@@ -56,7 +57,7 @@ WORKLOADS = {
         *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed),
         *(calls, cpumap, collect, broker, idle),
     )
-}
+} | {workload.name: workload for workload in dask.WORKLOADS}
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
 SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.

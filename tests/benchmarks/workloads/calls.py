@@ -22,9 +22,14 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
 ) -> Sample:
     """Map ``count`` calls over an executor that has a process per core."""
     count = count // _QUICK_SHARE if quick else count
-    command = (executor, str(scene.cores), str(count), str(chunk), str(loops))
+    return sample(scene, "benchwork.mapping", executor, count, chunk, loops)
+
+
+def sample(scene: Scene, module: str, executor: str, count: int, *options: int, **variables: str) -> Sample:
+    """Measure ``module``, which makes ``count`` calls on ``executor``, with more environment variables."""
+    command = map(str, (module, executor, scene.cores, count, *options))
     with scene.nodes(*(["default"] if executor == "cluster" else [])) as workers:
-        found = scene.measure("benchwork.mapping", *command, workers=workers, itself="itself")
+        found = scene.measure(*command, workers=workers, itself="itself", environment=variables)
     if not found.answer["right"]:
         scene.lost(f"{executor} returned wrong results")
     return Sample(
