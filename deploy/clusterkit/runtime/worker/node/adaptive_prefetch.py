@@ -4,6 +4,9 @@ With too little prefetch, a process spends more time waiting for the broker than
 much, tasks wait behind a long task while other workers are idle. The worker reviews its prefetch count every
 second. Tasks that still get stuck behind a long task are requeued if their queue has another consumer.
 An idle worker returns to the smallest count, so that the broker orders the next tasks by their priority.
+
+A finished task's message counts until the store has flushed the result and the broker the acknowledgement.
+The count covers that *settling time* too, or a slow disk would leave the processes without messages.
 """
 
 from __future__ import annotations
@@ -34,7 +37,13 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 #: The possible prefetch multipliers. There are few, because each change creates a consumer on the broker.
-_MULTIPLIERS: Final = (240, 160, 110, 60, 16, 8, 4, 1)
+_MULTIPLIERS: Final = (240, 160, 110, 60, 16, 8, 4, 2, 1)
+#: A multiplier of 2 only hides the settling time, so it is used if that is this share of a task's duration.
+_MIN_GAIN: Final = 0.15
+#: The settling time as a multiple of the wait for the store: the broker usually has the same kind of disk.
+_SETTLING: Final = 2
+#: Weight of the newest wait for the store.
+_WEIGHT: Final = 0.3
 #: Hysteresis: the count is lowered only when the prefetched work exceeds this multiple of `max_wait`.
 _SLACK: Final = 1.5
 #: Tasks per process and second below which prefetching gains nothing and the mean duration is unreliable.
@@ -56,6 +65,13 @@ class Sample:
     tasks: int = 0
     seconds: float = 0.0
     has_grown: bool = False
+    store_wait: float = 0.0
+    """The recent seconds from a task's end until the store has confirmed its result."""
+
+    def add_wait(self, seconds: float) -> None:
+        """Record that the store took ``seconds`` to confirm a result. 0 means that none was stored."""
+        if seconds:
+            self.store_wait += _WEIGHT * (seconds - self.store_wait)
 
     def add(self, tasks: int, seconds: float) -> None:
         """Count a batch of ``tasks`` that took ``seconds`` in total."""
@@ -76,8 +92,9 @@ class AdaptivePrefetch:
     def __init__(self, consumer: Querying) -> None:
         self._consumer = consumer
         self._max_wait = profiles.max_wait()
-        self.sample = Sample(self._adapt, full_at=self._min_sample())
+        self.sample = Sample(self._adapt, full_at=_MIN_SAMPLE * consumer.controller.concurrency)
         self._waiting_before = 0
+        self._was_idle = False
         #: The queues whose consumer count was requested, and the earliest time for the next query.
         self._queried: set[str | None] = set()
         self._next_query = 0.0
@@ -91,6 +108,10 @@ class AdaptivePrefetch:
     def review(self) -> None:
         """Adapt the prefetch count to the tasks that have finished since the last review."""
         tasks, seconds = self.sample.tasks, self.sample.seconds
+        slots = self._consumer.controller.semaphore
+        was_idle, self._was_idle = self._was_idle, not tasks and slots.value == slots.initial_value
+        if was_idle and not self._was_idle and tasks < self.sample.full_at < math.inf:
+            return  # the work has only just begun, and a slow disk delays its first sample
         self.sample.clear()
         before, self._waiting_before = self._waiting_before, len(self._consumer.waiting)
         self._maybe_empty = set()
@@ -102,7 +123,6 @@ class AdaptivePrefetch:
             self._adapt(seconds / tasks)
             return
         # After an idle period nothing is known about the next tasks, so adapt as soon as enough have run.
-        slots = self._consumer.controller.semaphore
         self.sample.full_at = self._min_sample() if slots.value == slots.initial_value else math.inf
         if tasks < min(before, self._waiting_before):  # most tasks are waiting for seconds
             self._consumer.call_soon(self.requeue_excess)
@@ -120,19 +140,26 @@ class AdaptivePrefetch:
             resize.update_prefetch(self._consumer)  # now, while no message is on its way to this worker
 
     def _min_sample(self) -> int:
-        return int(_MIN_SAMPLE * self._consumer.controller.concurrency)
+        # With a multiplier of 1, a process also idles for the settling time of each task.
+        return round(self._consumer.controller.concurrency / (1 / _MIN_SAMPLE + self._settling())) or 1
+
+    def _settling(self) -> float:
+        return min(_SETTLING * self.sample.store_wait, self._max_wait)  # a stall says nothing about the disk
 
     def _adapt(self, mean_seconds: float) -> None:
         self.sample.full_at = math.inf
         current = self._consumer.prefetch_multiplier
-        best = next((each for each in _MULTIPLIERS if each * mean_seconds <= self._max_wait), 1)
+        seconds = self._max_wait + self._settling()
+        best = next((each for each in _MULTIPLIERS if each * mean_seconds <= seconds), 1)
+        if best == _MULTIPLIERS[-2] and self._settling() < _MIN_GAIN * mean_seconds:
+            best = 1
         best = min(best, resize.MAX_PREFETCH // self._consumer.controller.concurrency)
         self._smaller = None
         if best > current:
             self._set_multiplier(best)
             # Tasks get faster in larger batches, so measure their duration again soon.
             self.sample.full_at = self.sample.tasks + self._consumer.initial_prefetch_count * 2
-        elif best < current and current * mean_seconds > _SLACK * self._max_wait and self._is_consuming():
+        elif best < current and current * mean_seconds > _SLACK * seconds and self._is_consuming():
             # A smaller prefetch cancels a consumer, and the broker then requeues what was on its way to it.
             # That disturbs the order, so it is done only if another node can take the tasks.
             self._smaller = best

@@ -88,6 +88,26 @@ def test_a_higher_max_wait_raises_the_prefetch(
     assert Node().second(50, 0.01) == multiplier
 
 
+@pytest.mark.parametrize(
+    ("milliseconds", "store_wait", "multiplier"),
+    [(40, 0.001, 1), (40, 0.005, 2), (30, 0.03, 4), (10, 0.04, 16), (10, 60, 16), (150, 60, 1)],
+)
+def test_the_prefetch_covers_the_settling_time_up_to_max_wait(
+    milliseconds: float, store_wait: float, multiplier: int
+) -> None:
+    node = Node()
+    for seconds in [store_wait, 0] * 20:  # 0 is a task that has stored nothing
+        node.prefetch.sample.add_wait(seconds)
+    assert node.second(50, milliseconds / 1_000) == multiplier
+
+
+def test_the_few_tasks_that_a_slow_disk_lets_through_are_enough_to_adapt() -> None:
+    node = Node()
+    assert node.second(12, 0.001) == 1
+    node.prefetch.sample.store_wait = 0.05
+    assert node.second(12, 0.001) == 160
+
+
 def test_too_small_a_sample_leaves_the_prefetch_unchanged() -> None:
     assert Node().second(5, 0.0001) == 1
     assert Node(60).second(2, 0.5) == 60
@@ -99,6 +119,15 @@ def test_an_idle_worker_adapts_without_waiting_for_the_periodic_review() -> None
     assert node.prefetch_multiplier == 1
     node.prefetch.sample.add(1, 0.0001)
     assert node.prefetch_multiplier == 240
+
+
+def test_a_review_does_not_discard_the_first_sample_after_an_idle_period() -> None:
+    node = Node()
+    node.prefetch.review()
+    node.controller.semaphore.acquire(lambda: None)
+    assert node.second(15, 0.01) == 1
+    node.prefetch.sample.add(5, 0.05)
+    assert node.prefetch_multiplier == 8
 
 
 def test_a_burst_of_short_tasks_does_not_raise_the_prefetch_of_a_busy_worker() -> None:
