@@ -119,7 +119,7 @@ GROUPS = {
         {
             "ops/queues/removal": "_wait_until_empty _check_unused",
             "ops/queues/shovel": "run",
-            "runtime/core/store/replication": "try_together",
+            "runtime/core/store/replication": "try_together try_group",
         },
         [
             "tests/unit/delivery/test_emptying.py",

@@ -159,7 +159,7 @@ class Degradation(TypedDict, total=False):
 
 
 class FastPathUse(TypedDict):
-    """The number of tasks that ran on the fast path, and why each excluded task cannot."""
+    """The number of tasks that took the fast path, or a group commit, and why each excluded task cannot."""
 
     finished: int
     obstacles: dict[str, str]
@@ -176,6 +176,7 @@ class Stats(TypedDict, total=False):
     clusterkit_export: str  # `NodeFile.digest` of an external node, or ""
     clusterkit_failed_safeguards: dict[str, str]  # `safeguards.failed`
     clusterkit_fast_path: FastPathUse
+    clusterkit_group_commit: FastPathUse
     clusterkit_incompatible: dict[str, str]  # `Counters.recently_incompatible`
     clusterkit_pauses: PauseState
     clusterkit_replaced: dict[str, int]  # pool processes, by reason: `tasks`, `memory` or `died`

@@ -16,6 +16,7 @@ import functools
 import signal as os_signals
 import time
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from billiard.exceptions import Terminated, WorkerLostError
@@ -324,6 +325,8 @@ class Request(ending.EndingRequest):
     awaits_admission: bool = False
     #: The signal of `terminate`. The task counts as running until the pool reports its end.
     terminated_by: int | None = None
+    #: Whether the task has returned, and `settle.commits` has its result. Its process may run another task.
+    has_returned: bool = False
     _revoke_ends_workflow: bool = True
     #: Where the task was at its hard time limit. Set before `on_timeout`, unless a pool process has it.
     stack_at_limit: Sequence[stacks.Line] = ()
@@ -364,7 +367,7 @@ class Request(ending.EndingRequest):
             return
         may_requeue = not (soft or self.acknowledged)
         reason = self._reason_to_requeue(timeout) if may_requeue else ""
-        if not soft:
+        if not (soft or self.has_returned):
             probe = pool_probes.probes.get(self.worker_pid)
             lines = probe.read(self.id) if probe else self.stack_at_limit
             stack = stack_text([stacks.described(line) for line in lines]) or "  unknown"
@@ -384,7 +387,7 @@ class Request(ending.EndingRequest):
             self.reject(requeue=True)
 
     def _reason_to_requeue(self, limit: float) -> str:
-        if server_waits.was_waiting(self.id, self.time_start or 0, limit):
+        if self.has_returned or server_waits.was_waiting(self.id, self.time_start or 0, limit):
             return "it was waiting for the broker or the result store"
         if server_waits.is_excused(self.id, self.time_start or 0):
             return "its function had returned, or the result store had delayed its start,"
@@ -414,6 +417,8 @@ class Request(ending.EndingRequest):
         Celery would report the task as revoked at once, although it may catch the signal or never see it.
         Here that waits until the task has ended. A task that still returns a result has succeeded.
         """
+        if self.has_returned:
+            return
         if not self.time_start:
             super().terminate(pool, signal)
             return
@@ -429,6 +434,8 @@ class Request(ending.EndingRequest):
 
         A terminated task loses the rest of its grace: the next node reports it as revoked at once.
         """
+        if self.has_returned:
+            pool = SimpleNamespace(terminate_job=lambda *_: None)
         super().cancel(pool, os_signals.SIGKILL if self.terminated_by else signal, **options)
 
     @property

@@ -33,7 +33,7 @@ from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.admit import unique
-from clusterkit.runtime.worker.execute import revokes
+from clusterkit.runtime.worker.execute import hand_over, revokes
 from clusterkit.runtime.worker.receive import duplicates, redelivery
 from clusterkit.runtime.worker.settle import failures
 
@@ -203,7 +203,9 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
     """Keep the time limits from failing a task whose function has returned.
 
     Also stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent.
+    From here on, the result may be handed over to the main process.
     """
+    may_hand_over = not hand_over.own_obstacle(task)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         request = task.request
@@ -218,6 +220,8 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
             failures.check_storable(task, result)
             if duplicates.will_have_proof(task, request):
                 server_waits.excuse(request.id)  # a failure would call errbacks, but the workflow goes on
+        if may_hand_over:
+            hand_over.allow(task, request)
         return result
 
     return call

@@ -39,10 +39,11 @@ class Client(redis.Redis):
         """Return a pipeline that is retried as a whole."""
         return _Pipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
-    def try_once(self, commands: list[list[bytes]]) -> list[bytes] | None:
+    def try_once(self, commands: list[list[bytes]], more_lines: int = 0) -> list[bytes] | None:
         """Send Redis ``commands`` once, without retries. This uses much less CPU time than a pipeline.
 
-        Return the raw replies. Only status replies (``+OK``) and integer replies (``:1``) are supported.
+        Return the raw replies. Only status replies (``+OK``) and integer replies (``:1``) are supported,
+        and the array of EXEC, whose ``more_lines`` elements follow its length (``*2``) in the returned list.
 
         Return None if there is no idle open connection, or if the attempt fails. A failed attempt may still
         have run the commands, so they must be safe to repeat.
@@ -57,7 +58,7 @@ class Client(redis.Redis):
         replies = None
         try:
             if not _has_unread_data(connection._sock):  # the reply to an interrupted command
-                replies = _exchange(connection._sock, commands)
+                replies = _exchange(connection._sock, commands, len(commands) + more_lines)
         except CONNECTION_ERRORS:
             pass
         finally:
@@ -75,15 +76,15 @@ def _has_unread_data(sock: socket.socket) -> bool:
     return any(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)))
 
 
-def _exchange(sock: socket.socket, commands: list[list[bytes]]) -> list[bytes] | None:
+def _exchange(sock: socket.socket, commands: list[list[bytes]], lines: int) -> list[bytes] | None:
     request = []
     for command in commands:
         request.append(b"*%d\r\n" % len(command))
         request += [b"$%d\r\n%b\r\n" % (len(word), word) for word in command]
     sock.sendall(b"".join(request))
     received = b""
-    while received.count(b"\n") < len(commands):
-        more = sock.recv(256)
+    while received.count(b"\n") < lines:
+        more = sock.recv(max(256, 16 * lines))
         received += more
         if not more or b"-" in received:  # closed, or an error reply
             return None

@@ -8,11 +8,13 @@ on each call.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from celery import _state
 from celery.app import trace
 from celery.worker.consumer import consumer
 
@@ -88,6 +90,23 @@ def replace(  # noqa: PLR0913
             setattr(task, name, handlers(handler))
             getattr(task, name).is_wrapped = True
     task.__trace__ = whole(_built[task])
+
+
+def has_custom(task: Any, handler: str) -> bool:
+    """Return whether the tracer of ``task`` calls a ``handler`` of the app, such as ``on_success``."""
+    return bool(_task_has_custom(task, handler))
+
+
+@contextlib.contextmanager
+def running(task: Any, request: Any) -> Iterator[None]:
+    """Make ``task`` with ``request`` the current task for the block, as the tracer does for a run."""
+    _state.push_current_task(task)
+    task.request_stack.push(request)
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+        _state.pop_current_task()
 
 
 def node_name() -> str:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import pickle
 import re
 import threading
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
+from celery.app.task import Context
 from celery.canvas import chord, group, maybe_signature
 from celery.exceptions import ChordError, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
@@ -27,7 +29,7 @@ from clusterkit.runtime.contract import masking, parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store import chord_state, task_context
+from clusterkit.runtime.core.store import chord_state, offers, task_context
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
 
@@ -66,6 +68,16 @@ def _errbacks(body: Any) -> Any:
             inner.extend(part.tasks)
         collected += [errback for errback in maybe_list(_errbacks(part)) if errback not in collected]
     return collected
+
+
+def _packed(request: Any, outcome: Any, token: str) -> bytes:
+    """Return `offers.Write.member`, or b"" if the member's ``request`` is too large or cannot be pickled."""
+    fields = task_context.without_attributes(request) | dict.fromkeys(("args", "kwargs", "_children"))
+    try:
+        member = pickle.dumps((fields, outcome, token))
+    except Exception:  # noqa: BLE001 - an app's serializer may have decoded any object
+        return b""
+    return member if len(member) <= offers.LARGEST else b""
 
 
 class ChordBackend(ReplicatedBackend):
@@ -126,11 +138,32 @@ class ChordBackend(ReplicatedBackend):
             super().mark_as_failure(task_id, exc, traceback, request, *args, **options)
 
     def store_success(self, key: bytes, value: Any) -> None:
-        """Store and publish a successful task's encoded result."""
+        """Store and publish a successful task's encoded result, or hand it over to the main process."""
         if (unstored := _unstored.get()) == []:
             unstored.append((key, value))
-        elif not self.try_write(key, value):
-            self.set(key, value)
+        elif offer := offers.open_for(key, len(value)):
+            data = ensure_bytes(value)
+            offer.write = offers.Write(key, data, self.expires or 0, self.set_command(key, data))
+        else:
+            with offers.timed():
+                if not self.try_write(key, value):
+                    self.set(key, value)
+
+    def store_handed_over(self, write: offers.Write) -> bool:
+        """Store one success that a pool process has handed over. Return whether to finish its chord."""
+        if not write.member:
+            self.write_and_publish(write.key, write.value, write.expires)
+            return False
+        whole, request, outcome = self.member_of(write)
+        with task_context.acting_for(self.app, request):
+            return self._count(whole, request, states.SUCCESS, outcome, (write.key, write.value))
+
+    def member_of(self, write: offers.Write) -> tuple[ChordState, Context, Any]:
+        """Return the chord, the request and the encoded outcome of the header task that made ``write``."""
+        fields, outcome, token = pickle.loads(write.member)  # noqa: S301 - from our own pool process
+        whole = ChordState(self, fields["group"], is_ordered=self.are_chords_ordered)
+        whole.token = token
+        return whole, Context(fields), outcome
 
     def _store_unstored(self) -> None:
         unstored = _unstored.get() or []
@@ -144,36 +177,53 @@ class ChordBackend(ReplicatedBackend):
             return
         whole = ChordState(self, request.group, is_ordered=self.are_chords_ordered)
         with task_context.acting_for(self.app, request):
-            if not self.count_chord_part(whole, request, state, result):
-                return
-            try:
-                with self._renewing(whole):
-                    self._finish(whole, maybe_signature(request.chord, app=self.app))
-            except _NeedsStandInError:
-                whole.run(chord_state.RELEASE)
-            except INTERRUPTIONS as error:
-                logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
+            if self.count_chord_part(whole, request, state, result):
+                self.finish_chord(whole, request)
+
+    def finish_chord(self, whole: ChordState, request: Any, *, is_late: bool = False) -> None:
+        """Send the body of the claimed chord of ``request``, or fail it. If ``is_late``, renew the claim."""
+        try:
+            if is_late:
+                whole.run(chord_state.RENEW)
+            with self._renewing(whole):
+                self._finish(whole, maybe_signature(request.chord, app=self.app))
+        except _NeedsStandInError:
+            whole.run(chord_state.RELEASE)
+        except INTERRUPTIONS as error:
+            logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
 
     def count_chord_part(self, whole: ChordState, request: Any, state: str, result: Any) -> bool:
         """Count a header task, and store its success in the same step. Return whether to finish the chord."""
-        index = "+inf" if request.group_index is None else request.group_index
         is_recount = getattr(request, _RECOUNT, False)
         outcome = "" if is_recount else self.encode([1, request.id, state, self.encode_result(result, state)])
-        key, stored = next(iter(_unstored.get() or ()), (b"", ""))
+        unstored = next(iter(_unstored.get() or ()), (b"", ""))
+        _unstored.set(None)
+        return self._count(whole, request, state, outcome, unstored)
+
+    def _count(
+        self, whole: ChordState, request: Any, state: str, outcome: Any, unstored: tuple[bytes, Any]
+    ) -> bool:
+        index = "+inf" if request.group_index is None else request.group_index
+        key, stored = unstored
         # With replicas, a result is published only after one has confirmed it.
         keys, publishes = (key,) if key else (), not self.cluster.store_is_replicated
         values = f"{request.id}:{index}", index, outcome, stored, self.expires or 0, int(publishes)
         arguments = whole.arguments(*values, self.chord_lifetimes[0], more_keys=keys)
         words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
+        command = [b"EVALSHA", chord_state.COUNT_DIGEST, *words]
+        if (offer := offers.open_for(key, len(stored))) and (
+            member := _packed(request, outcome, whole.token)
+        ):
+            offer.write = offers.Write(key, ensure_bytes(stored), self.expires or 0, command, member)
+            return False
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED
-        with server_waits.request():
-            if not (is_small and self.try_together([b"EVALSHA", chord_state.COUNT_DIGEST, *words]) == b":1"):
+        with server_waits.request(), offers.timed():
+            if not (is_small and self.try_together(command) == b":1"):
                 record = self._record(request)
                 reply = whole.run(chord_state.COUNT, *values, self.chord_lifetimes[0], record, more_keys=keys)
             if key and not publishes and not self.client.try_once([[b"PUBLISH", key, ensure_bytes(stored)]]):
                 self.client.publish(key, stored)
-        _unstored.set(None)
         if reply == chord_state.REPEATED and state == states.SUCCESS:  # as with `acks_on_timeout=False`
             for earlier in whole.read(index)[0]:
                 _, task_id, earlier_state, _ = self.decode(earlier)

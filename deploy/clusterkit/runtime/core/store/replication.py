@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from kombu.utils.encoding import ensure_bytes
@@ -18,11 +19,12 @@ from clusterkit.runtime.core.store.connection import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     import redis
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
+    from clusterkit.runtime.core.store.offers import Write
 
 #: Milliseconds in which a replica must confirm a write.
 _CONFIRM_TIMEOUT = 2_000
@@ -110,8 +112,11 @@ class ReplicatedBackend(BaseBackend):
         if len(value) > SMALL_VALUE:
             return False
         data = ensure_bytes(value)
-        write = [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])]
-        return self.try_together(write, (key, data)) == b"+OK"
+        return self.try_together(self.set_command(key, data), (key, data)) == b"+OK"
+
+    def set_command(self, key: bytes, value: bytes) -> list[bytes]:
+        """Return the command that stores a success."""
+        return [b"SET", key, value, *([b"EX", b"%d" % self.expires] if self.expires else [])]
 
     def try_together(self, write: list[bytes], result: tuple[bytes, Any] | None = None) -> bytes | None:
         """Run the command ``write``, and publish ``result`` (key, value), if any, in one round trip.
@@ -119,8 +124,7 @@ class ReplicatedBackend(BaseBackend):
         Return the raw reply to ``write``, or None if the attempt fails or too few replicas confirm it.
         """
         notices = [[b"PUBLISH", result[0], ensure_bytes(result[1])]] if result else []
-        replicas = self.cluster.confirming_replicas
-        wait = [[b"WAIT", b"%d" % replicas, b"%d" % _CONFIRM_TIMEOUT]] if replicas else []
+        replicas, wait = self.cluster.confirming_replicas, self._wait
         commands = [write, *wait, *notices]
         is_split = (
             wait and notices and sum(len(word) for command in commands for word in command) > _ONE_SEGMENT
@@ -130,6 +134,32 @@ class ReplicatedBackend(BaseBackend):
             if not replies or (wait and int(replies[1][1:]) < replicas):
                 return None
             return None if is_split and not self.client.try_once(notices) else replies[0]
+
+    def try_group(self, writes: Sequence[Write]) -> list[bool]:
+        """Store and publish ``writes`` without retrying. Return for each whether the store has confirmed it.
+
+        They share a transaction, and so a flush. In a pipeline, the store would flush after each 16 KiB that
+        it reads.
+        """
+        replicas, commands = self.cluster.confirming_replicas, [write.command for write in writes]
+        if not replicas:  # a chord's script publishes by itself
+            commands += [[b"PUBLISH", write.key, write.value] for write in writes if not write.member]
+        replies = writes and self.client.try_once(
+            [[b"MULTI"], *commands, [b"EXEC"], *self._wait], len(commands)
+        )
+        if not replies or (replicas and int(replies[-1][1:]) < replicas):
+            return [False] * len(writes)
+        stored = [reply in {b"+OK", b":1"} for reply in replies[len(commands) + 2 :][: len(writes)]]
+        if replicas and any(stored):
+            notices = [[b"PUBLISH", write.key, write.value] for write in compress(writes, stored)]
+            if not self.client.try_once(notices):
+                return [False] * len(writes)
+        return stored
+
+    @property
+    def _wait(self) -> list[list[bytes]]:
+        replicas = self.cluster.confirming_replicas
+        return [[b"WAIT", b"%d" % replicas, b"%d" % _CONFIRM_TIMEOUT]] if replicas else []
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT to ``pipe``, if the store is replicated."""

@@ -153,10 +153,10 @@ def current(app: Any) -> TaskContext:
     if active := scope.get():
         return active.context
     running = app.current_worker_task
-    return TaskContext.of(_without_attributes(running.request) if running else {})
+    return TaskContext.of(without_attributes(running.request) if running else {})
 
 
-def _without_attributes(request: Any) -> dict[str, Any]:
+def without_attributes(request: Any) -> dict[str, Any]:
     """Return the fields of ``request`` except those that the app has set on it, which may have any size."""
     fields: dict[str, Any] = vars(request)
     properties = fields.get("properties")

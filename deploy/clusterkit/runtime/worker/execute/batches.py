@@ -5,30 +5,28 @@ task. While all processes are busy, this module collects the waiting tasks into 
 run for about 50 ms. A task that finds an idle process is sent at once.
 
 The main process can stop a batch at any time, so that users do not notice batching. Before a pool process
-starts the next task, it records the previous outcome in shared memory (`Progress`) and takes a token from a
-semaphore. To stop a batch, the main process takes the remaining tokens, reports the finished tasks, marks the
-running task as active and queues the rest again. The job is then an ordinary Celery job with one task. A
-batch is stopped when a task runs long, before every control command, and when the job finishes, its process
-dies, the connection is lost or the worker shuts down.
+starts the next task, it records the previous outcome in shared memory (`runs.Progress`) and takes a token
+from a semaphore. To stop a batch, the main process takes the remaining tokens, reports the finished tasks,
+marks the running task as active and queues the rest again. The job is then an ordinary Celery job with one
+task. A batch is stopped when a task runs long, before every control command, and when the job finishes, its
+process dies, the connection is lost or the worker shuts down.
 
-A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`).
+A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`). While
+other tasks wait, its record may include its unstored result, which `settle.commits` then stores.
 
-With a flag instead of tokens, a task could be both started and reassigned. Each result is stored at once, or
-a long task would delay earlier results. A broker connection in each pool process is no faster, and a task
-could block its heartbeats.
+With a flag instead of tokens, a task could be both started and reassigned. If a process stored its results
+after its batch, it would wait for the disk, and a long task would delay them. A broker connection in each
+pool process is no faster, and a task could block its heartbeats.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-import mmap
 import os
-import pickle
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
@@ -46,10 +44,11 @@ from clusterkit.runtime.compat.worker.request import (
     was_revoked,
 )
 from clusterkit.runtime.core.config import profiles
-from clusterkit.runtime.worker.execute import fast_path, runs
+from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.worker.execute import fast_path, hand_over, runs
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.protocols import Settling
-from clusterkit.runtime.worker.settle import requeue
+from clusterkit.runtime.worker.settle import commits, requeue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -71,74 +70,20 @@ FAST_PATH_INTERVAL = 0.002
 _WEIGHT: Final = 0.3
 #: Batches that can run at once. Further processes get one task at a time.
 _MAX_BATCHES: Final = 256
-#: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
-_JOURNAL_SIZE: Final = 128 * 1024
 #: Seconds that a task may wait before its arrival is logged and reported to Flower.
 _MAX_UNREPORTED: Final = 0.5
 
 #: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised. Then the
 #: summary of a success on the fast path.
 Outcome = tuple[bool, Any, fast_path.Summary | None]
-#: A finished task: process id, start and end on the monotonic clock, outcome, and unwritten log lines.
-Record = tuple[int, float, float, Outcome, list[str]]
-#: The sum of a batch's records, if all are successes on the fast path: the totals, the unwritten log lines,
-#: the process id, and when the last of those tasks finished.
+#: A finished task: process id, start and end on the monotonic clock, outcome, unwritten log lines, and
+#: unstored result.
+Record = tuple[int, float, float, Outcome, list[str], offers.Write | None]
+#: The sum of a batch's records, if all are stored successes on the fast path: the totals, the unwritten log
+#: lines, the process id, and when the last of those tasks finished.
 Digest = tuple[fast_path.Totals, str, int, float]
-
-
-class Progress:
-    """Shared memory through which the main process follows, and can stop, a pool process's batch of tasks.
-
-    After each task, the pool process records the outcome, then must take a token from a semaphore to start
-    the next task. The main process stops the batch by taking all remaining tokens.
-    """
-
-    def __init__(self) -> None:
-        self._tokens = get_context("fork").Semaphore(0)
-        self._journal = mmap.mmap(-1, _JOURNAL_SIZE)
-        self._issued = 0
-
-    def open(self, tasks: int) -> None:
-        """Allow the pool process to run a new batch of ``tasks`` tasks. Called in the main process."""
-        self._take_tokens()
-        self._issued = tasks - 1
-        for _ in range(self._issued):
-            self._tokens.release()
-
-    def advance(self, record: Record, *, first: bool) -> bool:
-        """Write a finished task's outcome to shared memory. Return whether the batch's next task may start.
-
-        The pool process calls this after a task. ``first`` is true for the first task of the batch.
-        """
-        if first:
-            self._journal.seek(0)
-        try:
-            self._journal.write(pickle.dumps(record))
-        except ValueError:  # the journal is full, so this outcome becomes the job's result
-            return False
-        return self._tokens.acquire(block=False)
-
-    def stop(self) -> int:
-        """Keep the batch from starting more tasks. Return the index of the last task that it has started."""
-        return self._issued - self._take_tokens()
-
-    def records(self, count: int) -> list[Record]:
-        """Read the outcomes of the batch's first ``count`` tasks from shared memory.
-
-        Those tasks must have finished. Call `stop` first, and pass its return value as ``count``.
-        """
-        self._journal.seek(0)
-        return [pickle.load(self._journal) for _ in range(count)]  # noqa: S301 - from our own pool process
-
-    def _take_tokens(self) -> int:
-        taken = 0
-        while self._tokens.acquire(block=False):
-            taken += 1
-        return taken
-
-
 #: Created before the pool forks.
-_progress: Final[list[Progress]] = []
+_progress: Final[list[runs.Progress]] = []
 
 
 def _job_of(request: Any) -> tuple[Any, ...]:
@@ -150,8 +95,11 @@ def _job_of(request: Any) -> tuple[Any, ...]:
 
 
 def run(
-    slot: int | None, jobs: list[tuple[Any, ...]], shared: fast_path.Shared | None
-) -> tuple[float, Outcome, list[str], Digest | None]:
+    slot: int | None,
+    jobs: list[tuple[Any, ...]],
+    shared: fast_path.Shared | None,
+    hands_over: bool | None = None,  # noqa: FBT001 - the pool passes arguments by position
+) -> tuple[float, float, Record, Digest | None]:
     """Run a batch of tasks one after another in a pool process, until all are done or the batch is stopped.
 
     Args:
@@ -159,45 +107,56 @@ def run(
             outcome of every task but the last. None if the batch has only one task.
         jobs: The tasks to run. Some may be AMQP messages that the main process has not decoded.
         shared: The settings for decoding those messages, or None if there are no such messages.
+        hands_over: Whether the main process offers to store successes. None if it never does.
 
     Returns:
-        The elapsed seconds, the outcome and the log lines of the last task that ran, and a summary of the
-        tasks before it. The summary is None unless all of those tasks were decoded here and succeeded.
+        The seconds that the tasks would have taken with that offer, those that the last task waited for the
+        store, the record of that task, and the sum of the records before it.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
     outcome: Any
     summaries: list[Any] = []
     earlier_lines: list[str] = []
+    avoidable = 0.0
     for position, job in enumerate(fast_path.parse(shared, jobs) if shared else jobs):
         lines: list[str] = []
+        offer = offers.Offer(bool(hands_over), started)
         try:
+            offers.current.set(None if hands_over is None else offer)
             if isinstance(job, fast_path.Call):
                 task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
                 outcome = (True, *fast_path.execute(job))
             else:
+                if job and hands_over:  # the line must not precede the result
+                    task_log.succeeded.held, task_log.succeeded.held_id = lines, job[1]
                 outcome = (True, job and runs.in_pool_process(fast_trace_task, *job), None)
         except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
             outcome = (False, runs.Failure(ExceptionInfo()), None)
         finally:
             task_log.succeeded.held = None
+            offers.current.set(None)
         now = time.monotonic()
+        record = pid, started, now, outcome, lines, offer.write
+        if offer.could_hand_over and not hands_over:
+            avoidable += offer.waited
         if (
             slot is None
             or position == len(jobs) - 1
             or now - first_started > SPAN
             or prefork.limits.reached()
+            # Its result is due before that of its next step, and proves after a crash that the step was sent.
+            or (offer.write and offer.has_next_steps)
+            or not _progress[slot].advance(record, first=not position)
         ):
             break
-        if not _progress[slot].advance((pid, started, now, outcome, lines), first=not position):
-            break
         prefork.limits.tasks -= 1
-        summaries.append(outcome[2])
+        summaries.append(None if offer.write else outcome[2])
         earlier_lines += lines
         started = now
     is_plain = summaries and None not in summaries
     digest = (fast_path.total(summaries), "".join(earlier_lines), pid, started) if is_plain else None
-    return now - first_started, outcome, lines, digest
+    return now - first_started - avoidable, offer.waited, record, digest
 
 
 @dataclass(eq=False)
@@ -252,7 +211,7 @@ class Batches:
         on_stall: Callable[[], None] | None = None,
     ) -> None:
         if not _progress:
-            _progress.extend(Progress() for _ in range(_MAX_BATCHES))
+            _progress.extend(runs.Progress() for _ in range(_MAX_BATCHES))
         self._consumer, self._waiting = consumer, consumer.waiting
         self._max_size, self._max_wait = max_size, profiles.max_wait()
         self._sample, self._on_stall = sample, on_stall
@@ -268,6 +227,9 @@ class Batches:
         #: When the last job was sent, and whether a call of `_watch` is scheduled.
         self._sent = time.monotonic()
         self._watching = False
+        self.commits = commits.for_node(consumer, self._settle_stored, self._show)
+        #: The writes that have completed a chord. Each waits for a process, ahead of all tasks.
+        self._chords: deque[offers.Write] = deque()
 
     def short_task(self, name: str) -> Any:
         """Return the Celery task ``name`` if it is short and can use the fast path, otherwise None.
@@ -295,6 +257,8 @@ class Batches:
                 self._put_back(self._stop(batch))
         for batch in tuple(self._running.values()):
             self._parse_running(batch)
+        if self.commits:
+            self.commits.synchronize()
         self.parse_waiting()
         self._consumer.fast_path.clear()  # the caller may set a rate limit or a time limit next
 
@@ -334,11 +298,15 @@ class Batches:
             self._parse_running(batch)
         self._parse(self._waiting)  # a warm shutdown requeues the reserved requests
         self._waiting.clear()
+        if self.commits:
+            self.commits.synchronize()
         self._requested = 0
 
     def requests(self) -> Iterator[Any]:
-        """Yield each task that waits for a pool process or is in one, as a `Request` or a raw `Delivery`."""
+        """Yield each task that is not settled, as a `Request` or a raw `Delivery`."""
         yield from self._waiting
+        if self.commits:
+            yield from (success.request for success in tuple(self.commits.pending))
         for batch in self._running.values():
             yield from batch.requests
 
@@ -348,7 +316,7 @@ class Batches:
 
     def _request_slots(self) -> None:
         slots = self._consumer.controller.semaphore
-        while self._requested < min(len(self._waiting), slots.initial_value):
+        while self._requested < min(len(self._waiting) + len(self._chords), slots.initial_value):
             self._requested += 1
             slots.acquire(self._send_next)
 
@@ -357,8 +325,9 @@ class Batches:
         if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
             for job in self._running.keys() - prefork.jobs(self._consumer.pool).keys():
                 self._release(self._running.pop(job))
-        batch = self._next_batch()
-        if not batch:
+        if self._chords:
+            self._send_chord(self._chords.popleft())
+        elif not (batch := self._next_batch()):
             self._consumer.controller.semaphore.release()
         else:
             self._sent = time.monotonic()
@@ -367,6 +336,21 @@ class Batches:
             else:
                 self._send(batch)
         self._request_slots()
+
+    def _send_chord(self, write: offers.Write) -> None:
+        """Ask a process to finish a chord. If none does, the claim expires and the reconciler takes over."""
+        failed = functools.partial(logger.warning, "a chord is left to the reconciler: %s")
+        self._consumer.boundary.apply_unguarded(hand_over.finish_chord, args=(write,), error_callback=failed)
+        prefork.write_jobs(self._consumer.pool, self._consumer.hub)
+
+    def _hands_over(self, requests: list[Any]) -> bool | None:
+        """Return whether to offer to store the successes of a job, which gains only if a task follows."""
+        if not self.commits:
+            return None
+        last = self._waiting[-1] if self._waiting else requests[-1] if requests[1:] else None
+        # Long tasks could take every process, and a chord that a commit completes needs one.
+        is_short = last is not None and self._seconds.get(last.type, math.inf) < offers.LONGEST
+        return is_short and not self.commits.is_late
 
     def _next_batch(self) -> list[Any]:
         batch: list[Any] = []
@@ -424,19 +408,20 @@ class Batches:
             self._put_back(self._cut(batch))
             return len(batch.settled) + len(batch.finished) + 1
 
-        def finish(outcome: Outcome, digest: Digest | None = None) -> None:
+        def finish(outcome: Outcome, record: Record | None = None, digest: Digest | None = None) -> None:
             self._put_back(self._stop(batch, digest))
             self._running.pop(job, None)
             self._release(batch, at_once=outcome[0])
-            batch.requests[0] = self._settle(batch.requests[0], batch.start, outcome)
-            tasks = self._consumer.task_consumer
-            if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
-                resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
+            if record:
+                self._finish(batch.requests[:1], [record])
+            else:
+                self._settle(batch.requests[0], batch.start, outcome)
+            self._fit_prefetch()
 
-        def returned(result: tuple[float, Outcome, list[str], Digest | None]) -> None:
-            finish(result[1], result[3])
-            task_log.write(result[2])
-            self._record_duration([*batch.settled, batch.requests[0].type], result[0])
+        def returned(result: tuple[float, float, Record, Digest | None]) -> None:
+            seconds, waited, record, digest = result
+            finish(record[3], record, digest)
+            self._record_duration([*batch.settled, batch.requests[0].type], seconds, waited)
 
         shared = None
         if Delivery in map(type, requests):
@@ -444,7 +429,7 @@ class Batches:
             shared = fast_path.shared_state(accept, events, requests)
         result = self._consumer.boundary.apply_unguarded(
             run,
-            args=(batch.slot, [_job_of(each) for each in requests], shared),
+            args=(batch.slot, [_job_of(each) for each in requests], shared, self._hands_over(requests)),
             accept_callback=accepted,
             callback=returned,
             error_callback=lambda why: finish((False, why, None)),
@@ -492,12 +477,48 @@ class Batches:
             batch.start = digest[2:]
         else:
             records = _progress[batch.slot].records(len(finished))
-            task_log.write([line for record in records for line in record[-1]])
-            for request, (pid, started, finished_at, outcome, _) in zip(finished, records, strict=True):
-                self._settle(request, (pid, started), outcome)
-                batch.start = pid, finished_at
+            self._finish(finished, records)
+            batch.start = records[-1][0], records[-1][2]
         self._start(batch.requests[0], batch.start)
         return unstarted
+
+    def _finish(self, requests: list[Any], records: list[Record]) -> None:
+        """Settle the finished ``requests``, except those whose results must be stored first."""
+        task_log.write([line for record in records if not record[5] for line in record[4]])
+        unstored = []
+        for request, (pid, started, ended, outcome, lines, write) in zip(requests, records, strict=True):
+            if write:
+                unstored.append(commits.Success(request, (pid, started), ended, outcome, lines, write))
+            else:
+                self._settle(request, (pid, started), outcome)
+        if unstored and self.commits:
+            self.commits.add(unstored)
+
+    def _settle_stored(self, successes: list[commits.Success]) -> None:
+        task_log.write([line for success in successes for line in success.lines])
+        plain = {each.request: each.outcome[2] for each in successes if type(each.request) is Delivery}
+        plain = {delivery: summary for delivery, summary in plain.items() if summary}
+        is_bulk = plain and self._consumer.settle_unparsed([*plain], fast_path.total([*plain.values()]))
+        for success in successes:
+            if not (is_bulk and success.request in plain):
+                self._settle(success.request, success.start, success.outcome)
+        if self._consumer.blueprint.state == bootsteps.RUN:
+            self._chords.extend(each.write for each in successes if each.completes_chord)
+            self._request_slots()
+            self._fit_prefetch()
+        if self._sample:
+            self._sample.add_wait(time.monotonic() - successes[-1].since)
+
+    def _show(self, success: commits.Success) -> None:
+        request = success.request = self._parsed(success.request)
+        if type(request) is not Delivery:
+            request.has_returned = True
+            self._start(request, success.start)
+
+    def _fit_prefetch(self) -> None:
+        tasks = self._consumer.task_consumer
+        if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
+            resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
 
     def _start(self, request: Any, start: tuple[int, float] | None) -> None:
         if start and type(request) is not Delivery and request.time_start is None:
@@ -506,18 +527,15 @@ class Batches:
             except Exception:
                 logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
 
-    def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
-        """Report a task's outcome, and acknowledge or reject its message.
-
-        Return ``request``. If it was an undecoded message and had to be decoded, return the new ``Request``.
-        """
+    def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> None:
+        """Report a task's outcome, and acknowledge or reject its message."""
         returned, value, summary = outcome
         if (
             summary
             and type(request) is Delivery
             and self._consumer.settle_unparsed([request], fast_path.total([summary]))
         ):
-            return request
+            return
         if value is not None:  # otherwise the pool process has declined the message
             request = self._parsed(request)
         if type(request) is Delivery:
@@ -530,7 +548,6 @@ class Batches:
             is_settled = request.acknowledged and not request.is_orphan
             if not (is_settled or was_cancelled(request) or was_revoked(request)):
                 self._notify(request, request.on_success if returned else request.on_failure, value)
-        return request
 
     def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
         try:
@@ -546,8 +563,9 @@ class Batches:
             self._request_slots()
             self._watch_soon()
 
-    def _record_duration(self, names: list[str], seconds: float) -> None:
+    def _record_duration(self, names: list[str], seconds: float, waited: float) -> None:
         if self._sample:
+            self._sample.add_wait(waited)
             self._sample.add(len(names), seconds)
         mean = seconds / len(names)
         for name, count in Counter(names).items():

@@ -31,7 +31,7 @@ from clusterkit.runtime.contract.attempts import FIELD, Attempt, State
 from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
-from clusterkit.runtime.worker.execute import runs
+from clusterkit.runtime.worker.execute import hand_over, runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner
 from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.settle import deferral, ending
@@ -154,11 +154,18 @@ class FastPathStep(bootsteps.StartStopStep):
     """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
 
     def info(self, consumer: _Consumer) -> Stats:
-        """Return the ``inspect stats`` entry on tasks that ran without being parsed by the main process.
+        """Return the ``inspect stats`` entries on the fast path and on the results stored in groups.
 
-        Return {} if this worker does not send tasks to its pool in batches, which that optimization requires.
+        Return {} if this worker does not send tasks to its pool in batches, which both optimizations need.
         """
-        return {"clusterkit_fast_path": consumer.fast_path.stats()} if consumer.batches else {}
+        if not consumer.batches:
+            return {}
+        stats: Stats = {"clusterkit_fast_path": consumer.fast_path.stats()}
+        if commits := consumer.batches.commits:
+            tasks = consumer.app.tasks.items()
+            obstacles = {name: why for name, task in tasks if (why := hand_over.obstacle(task))}
+            stats["clusterkit_group_commit"] = {"finished": commits.count, "obstacles": obstacles}
+        return stats
 
 
 # What `batches` sends to a pool process, what runs there, and what comes back.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import functools
+import mmap
 import pickle
 import resource
 import sys
 import time
+from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from billiard.einfo import ExceptionInfo
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 #: Bytes per unit of `ru_maxrss`.
 _RSS_UNIT: Final = 1 if sys.platform == "darwin" else 1_024
+#: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
+JOURNAL_SIZE: Final = 128 * 1024
 
 
 class Result(tuple[Any, ...]):  # noqa: SLOT001 - a tuple cannot have a slot
@@ -76,7 +80,7 @@ def in_pool_process(trace: Callable[..., Any], name: str, *job: Any) -> Any:
         return result
     info = result[1]
     # In the main process, the frames reach only the app's request class, or a signal after these errors.
-    if not isinstance(exception_of(info), Reject | WorkerLostError) and _has_plain_request(
+    if not isinstance(exception_of(info), Reject | WorkerLostError) and has_plain_request(
         current_app.tasks[name]
     ):
         info = copy.copy(info)  # a receiver may have kept it
@@ -85,9 +89,61 @@ def in_pool_process(trace: Callable[..., Any], name: str, *job: Any) -> Any:
 
 
 @functools.cache
-def _has_plain_request(task: Any) -> bool:
+def has_plain_request(task: Any) -> bool:
+    """Return whether no code of the app handles the messages of ``task`` in the main process."""
     parts = (*symbol_by_name(task.Request).__mro__, symbol_by_name(task.Strategy))
     return all(part.__module__.partition(".")[0] in {"builtins", "celery", "clusterkit"} for part in parts)
+
+
+class Progress:
+    """Shared memory through which the main process follows, and can stop, a pool process's batch of tasks.
+
+    After each task, the pool process records the outcome, then must take a token from a semaphore to start
+    the next task. The main process stops the batch by taking all remaining tokens.
+    """
+
+    def __init__(self) -> None:
+        self._tokens = get_context("fork").Semaphore(0)
+        self._journal = mmap.mmap(-1, JOURNAL_SIZE)
+        self._issued = 0
+
+    def open(self, tasks: int) -> None:
+        """Allow the pool process to run a new batch of ``tasks`` tasks. Called in the main process."""
+        self._take_tokens()
+        self._issued = tasks - 1
+        for _ in range(self._issued):
+            self._tokens.release()
+
+    def advance(self, record: tuple[Any, ...], *, first: bool) -> bool:
+        """Write a finished task's outcome to shared memory. Return whether the batch's next task may start.
+
+        The pool process calls this after a task. ``first`` is true for the first task of the batch.
+        """
+        if first:
+            self._journal.seek(0)
+        try:
+            self._journal.write(pickle.dumps(record))
+        except ValueError:  # the journal is full, so this outcome becomes the job's result
+            return False
+        return self._tokens.acquire(block=False)
+
+    def stop(self) -> int:
+        """Keep the batch from starting more tasks. Return the index of the last task that it has started."""
+        return self._issued - self._take_tokens()
+
+    def records(self, count: int) -> list[Any]:
+        """Read the outcomes of the batch's first ``count`` tasks from shared memory.
+
+        Those tasks must have finished. Call `stop` first, and pass its return value as ``count``.
+        """
+        self._journal.seek(0)
+        return [pickle.load(self._journal) for _ in range(count)]  # noqa: S301 - from our own pool process
+
+    def _take_tokens(self) -> int:
+        taken = 0
+        while self._tokens.acquire(block=False):
+            taken += 1
+        return taken
 
 
 class Failure:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from amqp.exceptions import RecoverableConnectionError
 from celery import signals
 from celery.utils.log import get_logger
+from celery.worker import state
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime.compat.internals import cancel_task, snapshot
@@ -69,6 +70,10 @@ class Drain:
         if consumer.connection and consumer.task_consumer:  # the latter is None if a bootstep has failed
             self._requeue_and_monitor()
         if consumer.hub and not delegate_timers(consumer.pool):
+            self._start_timers()
+
+    def _start_timers(self) -> None:
+        if not self._timer_thread:
             self._timer_thread = threading.Thread(target=self._fire_timers, name="drain", daemon=True)
             self._timer_thread.start()
 
@@ -102,7 +107,7 @@ class Drain:
         try:
             for request in running:
                 request.acknowledged = True
-            if consumer.pool.uses_semaphore:
+            if consumer.pool.uses_semaphore and prefork.inner(consumer.pool):
                 for pid, tracker in prefork.inner(consumer.pool).trackers.copy().items():
                     tracker.kill(spare=pid)
             for request in running:
@@ -126,7 +131,12 @@ class Drain:
                 os.kill(pid, number)
 
     def stop(self) -> None:
-        """Stop monitoring the connection, which is about to be closed."""
+        """Wait for the results that are not stored yet, then stop monitoring the connection."""
+        commits = self._consumer.batches and self._consumer.batches.commits
+        while commits and commits.pending and self._connection and not state.should_terminate:
+            self._start_timers()  # they settle those tasks, or requeue them at the stop timeout
+            if self._stopped.wait(_READ_TIMEOUT):
+                break
         self._stopped.set()
         if self._timer:
             self._timer.cancel()

@@ -33,6 +33,17 @@ NODE_SIGNALS: Final = (
     "eventlet_pool_started",
     "worker_ready",
 )
+#: Code that concerns only its own process. Any other library may bind a port, clear a lock or read a result.
+SHARES_NOTHING: Final = (
+    "celery.fixups.",
+    "clusterkit.runtime.",
+    "ddtrace.",
+    "django_structlog.",
+    "elasticapm.",
+    "newrelic.",
+    "opentelemetry.",
+    "sentry_sdk.",
+)
 _SIGNALS: Final = (*NODE_SIGNALS, "worker_process_init")
 #: Logs a receiver's exception with the receiver as the first argument.
 _LOGGER: Final = logging.getLogger("celery.utils.dispatch.signal")

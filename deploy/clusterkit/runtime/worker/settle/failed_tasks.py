@@ -47,6 +47,7 @@ from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.core.publish import connecting, priorities
 from clusterkit.runtime.core.store import rejections
+from clusterkit.runtime.util import forks
 from clusterkit.runtime.worker.settle import republish
 
 if TYPE_CHECKING:
@@ -66,8 +67,6 @@ _RETRY_INTERVAL: Final = 0.5
 _TEMPORARY: Final = (OSError, amqp.ConnectionError, MessageNacked)
 #: Seconds without a failure after which the connection is closed: it has no heartbeats.
 _IDLE: Final = 30.0
-#: Seconds that a fork waits for the thread. A thread that takes longer is waiting for the network.
-_FORK_WAIT: Final = 0.1
 #: While failures follow each other within `_BURST_GAP` seconds, the thread collects copies for as long as one
 #: arrives every `_BURST_WAIT` seconds, and publishes them together. The broker then syncs its disk once. The
 #: limit is low, because a broker that fails meanwhile may store each of these copies twice.
@@ -174,7 +173,7 @@ class Keeper:
             self._changed.notify_all()
             if self._thread is None:
                 if self._forks:
-                    os.register_at_fork(before=self._pause, after_in_parent=self._resume)
+                    forks.wait_for(self._working)
                 self._thread = threading.Thread(target=self._run, name="failed-tasks", daemon=True)
                 self._thread.start()
         if self._waits or state.should_terminate:
@@ -194,14 +193,6 @@ class Keeper:
         """
         self._waits = self._is_finishing = True
         self._wait()
-
-    def _pause(self) -> None:
-        """Pause the publishing thread before a fork, so that the child does not inherit a held lock."""
-        self._working.acquire(timeout=_FORK_WAIT)
-
-    def _resume(self) -> None:
-        with contextlib.suppress(RuntimeError):  # `_pause` timed out
-            self._working.release()
 
     def _wait(self) -> None:
         with self._changed:

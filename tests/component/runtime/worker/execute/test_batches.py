@@ -20,8 +20,8 @@ from celery.worker import state
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
 from clusterkit.runtime.core.store import rejections
-from clusterkit.runtime.worker.execute import batches, revokes
-from clusterkit.runtime.worker.execute.batches import Progress
+from clusterkit.runtime.worker.execute import batches, revokes, runs
+from clusterkit.runtime.worker.execute.runs import Progress
 from tests.support.fakes.steppedworker import TASKS, Start, Worker
 from tests.support.harness import eventually
 
@@ -377,7 +377,7 @@ def test_a_parsed_message_crosses_at_most_fifteen_runtime_modules(start: Start) 
     assert crossed <= MESSAGE_PATH | {"request"}
 
 
-def test_a_message_on_the_fast_path_crosses_only_seven_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_eight_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -405,6 +405,7 @@ def test_a_message_on_the_fast_path_crosses_only_seven_more_modules(
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
     assert crossed - MESSAGE_PATH == {
         "log_lines",
+        "offers",
         "fast_path",
         "notices",
         "tracer",
@@ -432,7 +433,7 @@ def test_the_fast_path_reports_one_measured_attempt_for_each_task(
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:
     progress = Progress()
     progress.open(3)
-    assert not progress.advance((1, 0.0, 0.0, (True, "x" * batches._JOURNAL_SIZE, None), []), first=True)
+    assert not progress.advance((1, 0.0, 0.0, (True, "x" * runs.JOURNAL_SIZE, None), []), first=True)
     assert progress.stop() == 0
 
 

@@ -12,6 +12,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime.core.store import replication
+from clusterkit.runtime.core.store.offers import Write
 from tests.support.servers.resultstore import ADDRESSES, Store, running, wait_until
 
 if TYPE_CHECKING:
@@ -33,6 +34,32 @@ def backend(store: Store) -> Any:
     connected = store.app("worker").backend
     connected.get(KEY)
     return connected
+
+
+def writes(backend: Any, count: int) -> list[Write]:
+    pairs = [(b"%b%d" % (KEY, number), b"%d" % number * 500) for number in range(count)]
+    return [Write(key, value, backend.expires, backend.set_command(key, value)) for key, value in pairs]
+
+
+def test_a_group_is_stored_and_published_in_order(store: Store, backend: Any) -> None:
+    group = writes(backend, 300)
+    with store.admin(ADDRESSES[0], decode_responses=False).pubsub() as listener:
+        listener.subscribe(*(write.key for write in group))
+        assert all(listener.get_message(timeout=60)["type"] == "subscribe" for _ in group)
+        assert backend.try_group(group) == [True] * 300
+        assert [listener.get_message(timeout=60)["data"] for _ in group] == [write.value for write in group]
+    assert backend.client.mget([write.key for write in group]) == [write.value for write in group]
+
+
+def test_a_refused_group_is_not_confirmed(store: Store, backend: Any) -> None:
+    store.admin(ADDRESSES[0]).config_set("maxmemory", 1)
+    assert backend.try_group(writes(backend, 3)) == [False] * 3
+
+
+def test_a_group_confirms_no_member_that_its_script_has_not_counted(backend: Any) -> None:
+    plain, member = writes(backend, 2)
+    member = member._replace(command=[b"EVAL", b"return 0", b"0"], member=b"fields")
+    assert backend.try_group([member, plain]) == [False, True]
 
 
 @pytest.mark.parametrize("expires", [0, 600])
@@ -117,6 +144,7 @@ def test_a_write_needs_a_replicas_confirmation(tmp_path: Path, monkeypatch: pyte
     with running(tmp_path, replicated=True) as store:
         backend = store.app("worker").backend
         wait_until("a replica confirms", lambda: backend.client.ping() and backend.try_write(KEY, "1"))
+        assert backend.try_group(writes(backend, 300)) == [True] * 300
         master = store.master()
         for address in set(ADDRESSES) - {master}:
             store.processes[address].kill()
@@ -128,3 +156,5 @@ def test_a_write_needs_a_replicas_confirmation(tmp_path: Path, monkeypatch: pyte
         # As for a chord's member: another write than that of the result.
         assert backend.try_together([b"SET", KEY + b"-count", b"1"], (KEY, "3")) is None
         assert backend.get(KEY + b"-count") == b"1"
+        assert backend.try_group(writes(backend, 301)) == [False] * 301
+        assert backend.get(KEY + b"300")

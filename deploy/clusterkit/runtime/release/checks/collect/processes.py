@@ -19,17 +19,6 @@ _STOP_SIGNALS: Final = (
     "eventlet_pool_postshutdown",
     "worker_shutdown",
 )
-#: Code that sets up only its own process. Any other library may bind a port or clear a lock, as the app may.
-_SHARES_NOTHING: Final = (
-    "celery.fixups.",
-    "clusterkit.runtime.",
-    "ddtrace.",
-    "django_structlog.",
-    "elasticapm.",
-    "newrelic.",
-    "opentelemetry.",
-    "sentry_sdk.",
-)
 
 
 def node_hooks(app: Celery) -> list[str]:
@@ -40,7 +29,7 @@ def node_hooks(app: Celery) -> list[str]:
         *(description for _, description in receivers),
         *(f"{start_up.name_of(step)}, a bootstep" for step in steps),
     }
-    return sorted(hook for hook in hooks if not hook.startswith(_SHARES_NOTHING))
+    return sorted(hook for hook in hooks if not hook.startswith(start_up.SHARES_NOTHING))
 
 
 def random_generators(modules: Iterable[str]) -> list[str]:

@@ -1,0 +1,243 @@
+"""Stores the successes that pool processes have handed over, in groups, and only then settles their messages.
+
+A pool process that stores its own result waits for several flushes of the store's disk. Here, one thread of
+the main process stores all waiting results in one transaction, waits for the replicas, and publishes them.
+The next group is whatever has arrived meanwhile, so no timer delays a result.
+
+Until then the message is unacknowledged, so a crash repeats the task but loses no result. A result that is
+late makes its task count as running, as if its process still waited for the store: it is listed, revoked,
+cancelled, and requeued at its hard time limit or the stop timeout like any other. Meanwhile the pool
+processes store their own results, so they wait too.
+
+Skipping only the wait for replicas would gain little, because the store flushes before each reply.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import threading
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from billiard.einfo import ExceptionInfo
+from celery import bootsteps
+from celery.exceptions import Reject
+from celery.utils.log import get_logger
+
+from clusterkit.runtime.compat.amqp.wire import Delivery
+from clusterkit.runtime.compat.worker import prefork
+from clusterkit.runtime.compat.worker.request import was_cancelled
+from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
+from clusterkit.runtime.core.store.backend import Backend
+from clusterkit.runtime.core.store.connection import without_retries
+from clusterkit.runtime.util import forks
+from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.runtime.core.store.offers import Write
+
+logger = get_logger(__name__)
+
+#: Seconds after which a result is late. `server_waits` counts a request as a wait from the same time on.
+LATE: Final = 0.5
+#: A group takes no further batch once it has this many results, because the store serves nobody meanwhile.
+_FULL_GROUP: Final = 256
+#: Seconds between checks while the main thread waits for a commit.
+_POLL_INTERVAL: Final = 0.001
+
+
+@dataclass(eq=False, slots=True)
+class Success:
+    """A task that has returned, and whose message is not settled. Times are on the monotonic clock."""
+
+    request: Any
+    """Celery's ``Request``, or an unparsed `Delivery`."""
+    start: tuple[int, float]
+    """The id of its pool process, and its start time."""
+    ended: float
+    outcome: Any
+    lines: list[str]
+    """Its unwritten log lines."""
+    write: Write
+    since: float = field(default_factory=time.monotonic)
+    """When the main process received it."""
+    is_stored: bool = False
+    completes_chord: bool = False
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the message has returned to its queue, and this write could replace a later run's state."""
+        request = self.request
+        if type(request) is Delivery or time.monotonic() - self.ended < LATE:
+            return False
+        return bool(was_cancelled(request) or (request.acknowledged and not request.is_orphan))
+
+
+class _Consumer(Connected, PoolOwner, Settling, Protocol): ...
+
+
+class Commits:
+    """Stores the successes of a prefork node, from a thread that starts at the first one.
+
+    ``settle`` gets those that are stored, and those whose outcome has become a requeue. ``show`` gets one
+    that is late, and must give it a ``Request`` that counts as running. Neither is called in that thread.
+    """
+
+    def __init__(
+        self, consumer: _Consumer, settle: Callable[[list[Success]], None], show: Callable[[Success], None]
+    ) -> None:
+        self._consumer, self._settle, self._show = consumer, settle, show
+        #: The successes that are not settled, oldest first.
+        self.pending: dict[Success, None] = {}
+        #: The number of results stored so far.
+        self.count = 0
+        # No lock guards these, because a cold shutdown's signal handler can interrupt any method.
+        self._unstored: queue.SimpleQueue[list[Success]] = queue.SimpleQueue()
+        self._done: deque[list[Success]] = deque()
+        #: During a shutdown, another thread fires the timers.
+        self._settling = threading.RLock()
+        self._working = threading.RLock()
+        #: A pipe that wakes the event loop. Before kombu 5.7, `call_soon` does not.
+        self._pipe: tuple[int, int] | None = None
+        consumer.timer.call_repeatedly(LATE, self._watch)
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a result has waited for the store for longer than `LATE`."""
+        return bool(self.pending) and time.monotonic() - next(iter(self.pending)).since > LATE
+
+    def add(self, successes: list[Success]) -> None:
+        """Store the results of ``successes``, and then settle their messages."""
+        for success in successes:
+            if type(success.request) is not Delivery:
+                success.request.has_returned = True
+            self.pending[success] = None
+        self._unstored.put(successes)
+        if self._pipe is None:
+            self._pipe = os.pipe()
+            os.set_blocking(self._pipe[0], False)
+            forks.wait_for(self._working)
+            arguments = Backend(app=self._consumer.app), self._pipe[1]  # connections that no child uses
+            threading.Thread(target=self._run, args=arguments, name="commits", daemon=True).start()
+        hub = self._consumer.hub
+        if self._consumer.blueprint.state != bootsteps.RUN:  # the event loop has stopped
+            self.synchronize()
+        elif self._pipe[0] not in hub.readers:  # a lost connection removes it
+            hub.add_reader(self._pipe[0], self._on_readable, self._pipe[0])
+
+    def synchronize(self) -> None:
+        """Settle the pending successes, or make them count as running if the store is late."""
+        deadline = min((success.since for success in tuple(self.pending)), default=0) + LATE
+        self._collect()
+        while self.pending and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL)
+            self._collect()
+        with self._settling:
+            for success in tuple(self.pending):
+                self._show(success)
+
+    def _on_readable(self, pipe: int) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.read(pipe, 4_096)
+        self._collect()
+
+    def _collect(self) -> None:
+        with self._settling:
+            while self._done:
+                group = self._done.popleft()
+                for success in group:
+                    del self.pending[success]
+                    if success.is_stored:
+                        self.count += 1
+                    else:
+                        success.outcome, success.lines = (False, _requeue(), None), []
+                self._settle(group)
+
+    def _watch(self) -> None:
+        """Make the tasks with late results count as running, and requeue them at their hard time limit."""
+        self._collect()
+        now = time.monotonic()
+        default_limit = getattr(prefork.inner(self._consumer.pool), "timeout", None)
+        with self._settling:
+            for success in [each for each in tuple(self.pending) if now - each.since > LATE]:
+                self._show(success)
+                request = success.request
+                limit = request.task.time_limit or default_limit
+                is_held = type(request) is not Delivery and not (
+                    request.acknowledged or was_cancelled(request)
+                )
+                if is_held and limit and now - success.start[1] > limit:
+                    self._consumer.settle(request, request.on_timeout, False, limit)  # noqa: FBT003 - not soft
+
+    def _run(self, backend: Backend, pipe: int) -> None:
+        while True:
+            group = [*self._unstored.get()]
+            while len(group) < _FULL_GROUP and not self._unstored.empty():
+                group += self._unstored.get()
+            while group:
+                group = self._commit(backend, group, pipe)
+
+    def _commit(self, backend: Backend, group: list[Success], pipe: int) -> list[Success]:
+        """Store ``group`` together, and then the first success that this leaves out. Return the others."""
+        wanted = [success for success in group if not success.is_abandoned]
+        try:
+            with self._working:
+                confirmed = backend.try_group([success.write for success in wanted])
+        except Exception:  # `_commit_alone` deals with the cause
+            logger.exception("cannot store %d results together", len(wanted))
+        else:
+            for success, is_stored in zip(wanted, confirmed, strict=True):
+                success.is_stored = is_stored
+        left = [success for success in wanted if not success.is_stored]
+        unfinished = set(left)
+        self._report([success for success in group if success not in unfinished], pipe)
+        if left:
+            self._commit_alone(backend, left[0])
+            self._report(left[:1], pipe)
+        return left[1:]
+
+    def _commit_alone(self, backend: Backend, success: Success) -> None:
+        """Store one success as a pool process would: connect, follow a failover, and wait for the store."""
+
+        def attempt() -> None:
+            if not success.is_abandoned:
+                with self._working, without_retries():
+                    success.completes_chord = backend.store_handed_over(success.write)
+                success.is_stored = True
+
+        try:
+            backend.ensure(attempt, ())
+        except Exception:
+            task_id = success.write.key.removeprefix(backend.task_keyprefix).decode()
+            logger.exception(
+                "Task %s[%s] is requeued: the result store failed", success.request.type, task_id
+            )
+
+    def _report(self, successes: list[Success], pipe: int) -> None:
+        if successes:
+            self._done.append(successes)
+            os.write(pipe, b"\0")
+
+
+def for_node(
+    consumer: _Consumer, settle: Callable[[list[Success]], None], show: Callable[[Success], None]
+) -> Commits | None:
+    """Return the `Commits` of a node, or None if its pool processes always store their own results.
+
+    They do if a queue's delivery limit is low, because a crash could then dead-letter finished tasks.
+    """
+    is_cluster_store = type(consumer.app.backend) is Backend
+    return Commits(consumer, settle, show) if is_cluster_store and FIXED_VARIABLE not in os.environ else None
+
+
+def _requeue() -> ExceptionInfo:
+    try:
+        raise Reject("the result was not stored", requeue=True)  # noqa: TRY301 - for its traceback
+    except Reject:
+        return ExceptionInfo()

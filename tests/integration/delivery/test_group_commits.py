@@ -1,0 +1,418 @@
+"""A node stores successes in groups, and acknowledges a message only when the store has its result.
+
+An acknowledged task never runs again, so a test empties the queues after its fault, and needs all results.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from celery import chord, group, states
+
+from clusterkit.ops.config import cluster_files
+from clusterkit.runtime import client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.workflow import ERRBACKS
+from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
+from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.util.watchdog import STOP_VARIABLE
+from tests.support.clusters import faults
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.clusters.workers import Workers
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.servers import cutdisk, resultstore
+from tests.support.servers.resultstore import Store
+from tests.support.servers.slowdisk import SlowDisk
+
+pytestmark = pytest.mark.live_services()
+
+QUEUES = ("default", "cpu")
+STEPS = ("write", "confirmation", "publish", "acknowledgement")
+LOSSES = ("process", "node", "connection", "master")
+#: Each step and each loss once.
+GATE = {
+    ("write", "node"),
+    ("confirmation", "master"),
+    ("publish", "connection"),
+    ("acknowledgement", "process"),
+}
+
+
+class Nodes(Workers):
+    """Nodes of `commitapp` that use ``store``, and the results that their tasks must have."""
+
+    def __init__(self, cluster: LiveCluster, store: Store, folder: Path) -> None:
+        super().__init__(cluster, QUEUES[0], folder, "commitapp")
+        self.store = store
+        self.file = self._on_store(self.file)
+        cluster_files.write(self._on_store(cluster.file("operator")), folder / "operator.json")
+        self.app = client.connect(path=folder / "operator.json", timeout=WAIT_TIMEOUT)
+        self.expected: dict[str, Any] = {}
+
+    def _on_store(self, file: ClusterFile) -> ClusterFile:
+        own = self.store.file(file.role)
+        return replace(file, result_url=own.result_url, result_master=own.result_master)
+
+    def calls(self, prefix: str, count: int, task: str = "echo", **options: Any) -> list[Any]:
+        values = {f"{self.folder.name}-{prefix}{number}": number for number in range(count)}
+        self.expected |= values
+        options = {"queue": QUEUES[0], **options}
+        return [self.app.signature(task, [value], task_id=name, **options) for name, value in values.items()]
+
+    def send(self, count: int, task: str = "echo") -> list[str]:
+        return [result.id for result in group(self.calls(task, count, task), app=self.app).delay().results]
+
+    def send_chord(self, count: int, **options: Any) -> str:
+        """Send a chord to the second queue, and return the id of its body."""
+        body = f"{self.folder.name}-body"
+        self.expected[body] = list(range(count))
+        members = self.calls("member", count, queue=QUEUES[1], **options)
+        chord(members, self.app.signature("echo", task_id=body, queue=QUEUES[1]), app=self.app).delay()
+        return body
+
+    def start(self, prefetch: int = 20, **variables: str) -> str:
+        options = ("--queues", ",".join(QUEUES), "--concurrency", "2", "--prefetch-multiplier", str(prefetch))
+        return self.launch("commitapp", *options, **variables)
+
+    def start_held(self, step: str = "write", prefetch: int = 20, **variables: str) -> str:
+        """Start a node, and wait until it has stopped a commit before ``step``."""
+        node = self.start(prefetch, HOLD=step, **variables)
+        eventually((self.folder / "held").exists, what="a commit is held", needs=[self.nodes[node]])
+        return node
+
+    def go(self) -> None:
+        (self.folder / "go").touch()
+
+    def runs(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (self.folder / "runs").read_text().split("\n")[:-1]]
+
+    def counts(self) -> Counter[str]:
+        return Counter(run["id"] for run in self.runs())
+
+    def inspect(self, node: str, command: str) -> Any:
+        return getattr(self.app.control.inspect([node], timeout=WAIT_TIMEOUT, limit=1), command)()[node]
+
+    def revoke(self, node: str, ids: list[str], **options: Any) -> None:
+        assert self.app.control.revoke(ids, [node], reply=True, timeout=WAIT_TIMEOUT, limit=1, **options)
+
+    def unstored(self) -> list[str]:
+        """Return the tasks that lack their right result."""
+        backend: Any = self.app.backend
+        stored = backend.client.mget([backend.get_key_for_task(name) for name in self.expected])
+        metas = (backend.decode(value) if value else {} for value in stored)
+        return [
+            name
+            for (name, value), meta in zip(self.expected.items(), metas, strict=True)
+            if (meta.get("status"), meta.get("result")) != (states.SUCCESS, value)
+        ]
+
+    def wait_for_results(self) -> None:
+        eventually(lambda: not self.unstored(), what="every task has its result")
+
+    def wait_until_acknowledged(self, node: str) -> None:
+        """Wait until the queues are empty, and ``node`` holds no message."""
+        self.wait_until_ready(node)
+
+        def is_idle() -> bool:
+            return not (
+                any(map(self.cluster.waiting, QUEUES))
+                or self.inspect(node, "reserved")
+                or self.inspect(node, "active")
+            )
+
+        eventually(lambda: is_idle() and is_idle(), what="every message is acknowledged")
+
+    def pool(self, node: str) -> list[int]:
+        return list(self.inspect(node, "stats")["pool"]["processes"])
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    folder = tmp_path_factory.mktemp("single")
+    with resultstore.running(folder, replicated=False, disk=SlowDisk(folder)) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def replicated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with resultstore.running(tmp_path_factory.mktemp("replicated"), replicated=True) as store:
+        yield store
+
+
+@pytest.fixture
+def nodes_on(
+    cluster: LiveCluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Callable[..., Nodes]]:
+    with contextlib.ExitStack() as stack:
+
+        def make(store: Store) -> Nodes:
+            nodes = Nodes(cluster, store, tmp_path_factory.mktemp("run"))
+            stack.callback(nodes.close, QUEUES[1])
+            return nodes
+
+        yield make
+
+
+@pytest.fixture
+def nodes(nodes_on: Callable[..., Nodes], single: Store) -> Nodes:
+    return nodes_on(single)
+
+
+@pytest.mark.gate
+def test_results_share_flushes_on_a_slow_disk(nodes: Nodes) -> None:
+    disk = nodes.store.disk
+    assert disk
+    nodes.send(1_000)
+    disk.delay(10)
+    try:
+        before, node = disk.flushes, nodes.start(prefetch=1)
+        nodes.wait_for_results()
+        # Two processes that store their own results need a flush for every two.
+        assert disk.flushes - before < 400
+    finally:
+        disk.delay(0)
+    assert set(nodes.counts().values()) == {1}
+    use = nodes.inspect(node, "stats")["clusterkit_group_commit"]
+    assert use["finished"] > 500
+    assert (use["obstacles"]["on_success"], use["obstacles"]["after_return"]) == (
+        "on_success",
+        "after_return",
+    )
+    assert "echo" not in use["obstacles"]
+    assert Counter(nodes.log(node).split())["succeeded"] == 1_000
+
+
+@pytest.mark.gate
+def test_code_that_follows_the_write_finds_the_result(nodes: Nodes) -> None:
+    readers = [
+        name for task in ("on_success", "after_return", "reads_itself") for name in nodes.send(20, task)
+    ]
+    for name in ("task_success", "task_postrun"):
+        readers += [nodes.app.send_task("connects", [name], queue=QUEUES[0]).id for _ in range(10)]
+    nodes.wait_until_acknowledged(nodes.start())
+    read = {(run["id"], run["state"]) for run in nodes.runs() if "state" in run}
+    assert read == {(name, states.SUCCESS) for name in readers}
+
+
+@pytest.mark.gate
+def test_a_member_that_turns_out_to_be_the_last_sends_the_body_as_its_own_run_would(nodes: Nodes) -> None:
+    body = nodes.send_chord(60, priority=7)
+    node = nodes.start_held(prefetch=60, MEMBERS="1")
+    eventually(lambda: len(nodes.counts()) == 60, what="all members have run")
+    assert body in nodes.unstored()
+    nodes.go()
+    nodes.wait_for_results()
+    nodes.wait_until_acknowledged(node)
+    (run,) = (run for run in nodes.runs() if run["id"] == body)
+    (parent,) = (each for each in nodes.runs() if each["id"] == run["parent"])
+    assert "member" in parent["id"]
+    assert (run["root"], run["priority"]) == (parent["root"], 7)
+    assert "reconciler" not in nodes.log(node)
+    assert ERRBACKS not in nodes.inspect(node, "stats")["total"]
+
+
+@pytest.mark.long
+def test_another_node_sends_the_body_of_a_chord_that_a_stopping_node_has_completed(nodes: Nodes) -> None:
+    body = nodes.send_chord(60)
+    node = nodes.start_held(prefetch=60, MEMBERS="1")
+    eventually(lambda: len(nodes.counts()) == 60, what="all members have run")
+    pool = nodes.pool(node)
+    nodes.stop(node)
+    eventually(lambda: not any(map(psutil.pid_exists, pool)), what="the pool has stopped")
+    nodes.go()
+    nodes.join(node)
+    assert nodes.unstored() == [body]
+    nodes.start()
+    nodes.wait_for_results()
+    assert list(nodes.counts().values()) == [1] * 61
+
+
+@pytest.mark.gate
+def test_a_step_of_a_chain_stores_its_proof_and_no_step_runs_twice(nodes: Nodes) -> None:
+    later = nodes.app.signature("echo", queue=QUEUES[0])
+    ends = [(first | later.clone() | later.clone()).delay() for first in nodes.calls("step", 30)]
+    node = nodes.start()
+    assert [end.get(timeout=WAIT_TIMEOUT) for end in ends] == list(range(30))
+    nodes.wait_until_acknowledged(node)
+    assert [[child.id for child in end.parent.children] for end in ends] == [[end.id] for end in ends]
+    assert list(nodes.counts().values()) == [1] * 90
+    assert nodes.inspect(node, "stats")["clusterkit_group_commit"]["finished"] > 10
+
+
+@pytest.mark.parametrize("case", ["headers", "low delivery limit"])
+def test_a_pool_process_stores_its_own_result_if_it_must(nodes: Nodes, case: str) -> None:
+    nodes.send_chord(60, **({"headers": {"tenant": "a"}} if case == "headers" else {}))
+    node = nodes.start(prefetch=60, **({} if case == "headers" else {FIXED_VARIABLE: "1"}))
+    nodes.wait_for_results()
+    assert not nodes.inspect(node, "stats").get("clusterkit_group_commit", {}).get("finished")
+
+
+@pytest.mark.gate
+def test_a_late_result_counts_as_running_and_a_warm_shutdown_waits_for_it(nodes: Nodes) -> None:
+    nodes.send(100)
+    node = nodes.start_held()
+    pool = nodes.pool(node)
+    eventually(lambda: len(nodes.inspect(node, "active")) > len(pool), what="the late tasks are listed")
+    # The oldest task has returned, so the signal would hit another task.
+    oldest = min(nodes.inspect(node, "active"), key=lambda task: task["time_start"])["id"]
+    nodes.revoke(node, [oldest], terminate=True, signal="KILL")
+    assert nodes.app.backend.client.zscore(revokes.KEY, revokes.RUNS + oldest), "it must not seem revoked"
+    assert nodes.pool(node) == pool
+    nodes.stop(node)
+    eventually(lambda: not any(map(psutil.pid_exists, pool)), what="the pool has stopped")
+    assert nodes.nodes[node].poll() is None
+    nodes.go()
+    nodes.join(node)
+    assert not nodes.counts().keys() & set(nodes.unstored())
+    nodes.wait_until_acknowledged(nodes.start())
+    assert (nodes.unstored(), nodes.counts().total()) == ([], 100)
+    assert "is skipped" not in "".join(map(nodes.log, nodes.nodes))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stop", ["timeout", "cold"])
+def test_a_node_that_cannot_wait_for_its_results_returns_their_tasks(nodes: Nodes, stop: str) -> None:
+    nodes.send(100)
+    node = nodes.start_held(**{STOP_VARIABLE: "6"})
+    (nodes.stop if stop == "timeout" else nodes.quit)(node)
+    nodes.join(node)
+    assert ("stop timeout: task" in nodes.log(node)) == (stop == "timeout")
+    nodes.wait_until_acknowledged(nodes.start())
+    assert nodes.unstored() == []
+
+
+@pytest.mark.gate
+def test_a_result_that_is_late_at_the_hard_time_limit_is_dropped_and_its_task_runs_again(
+    nodes: Nodes,
+) -> None:
+    nodes.send(30, "limited")
+    node = nodes.start_held()
+    nodes.wait_for_results()
+    assert "is requeued: it was waiting for the broker or the result store" in nodes.log(node)
+    repeated = [name for name, count in nodes.counts().items() if count > 1]
+    assert repeated
+    for name in repeated:
+        nodes.app.AsyncResult(name).forget()
+    nodes.go()
+    nodes.wait_until_acknowledged(node)
+    nodes.stop(node)
+    nodes.join(node)
+    assert set(nodes.unstored()) == set(repeated)
+    assert nodes.cluster.waiting(QUEUES[0]) == 0
+
+
+@pytest.mark.gate
+def test_a_store_that_refuses_a_result_loses_no_task(nodes: Nodes) -> None:
+    """The store is full, which is retried. Then it denies the write, which requeues the task."""
+    nodes.send(100)
+    node, admin = nodes.start_held(BLOCK="repaired"), nodes.store.admin(resultstore.ADDRESSES[0])
+    before = resultstore.error_count(admin, "OOM")
+    admin.config_set("maxmemory", 1)
+    try:
+        nodes.go()
+        eventually(lambda: resultstore.error_count(admin, "OOM") > before + 3, what="writes are retried")
+        assert "is requeued" not in nodes.log(node)
+        admin.execute_command("ACL", "SETUSER", "worker", "-set", "clearselectors")
+        eventually(lambda: "is requeued: the result store failed" in nodes.log(node), what="a requeue")
+    finally:
+        admin.config_set("maxmemory", 0)
+        admin.acl_load()
+    (nodes.folder / "repaired").touch()
+    nodes.wait_until_acknowledged(node)
+    assert nodes.unstored() == []
+
+
+def lose(nodes: Nodes, loss: str, step: str, **variables: str) -> None:
+    """Revoke tasks and cause ``loss`` before ``step`` of a commit. Then finish and verify all tasks."""
+    plain = nodes.send(200)
+    body = nodes.send_chord(80)
+    with faults.of(nodes.cluster) as broker:  # type: ignore[arg-type]
+        nodes.file = replace(nodes.file, broker_url=broker.tapped(nodes.file.broker_url))
+        node = nodes.start_held(step, prefetch=10, MEMBERS="1", BLOCK="go", **variables)
+        pool = nodes.pool(node)
+        started, unstored = nodes.counts(), nodes.unstored()
+        revoked = [*[name for name in plain if name in started and name in unstored][:3], *plain[-10:]]
+        nodes.revoke(node, revoked)
+        before = nodes.counts()
+        assert plain[-1] not in before
+        if loss == "process":
+            for pid in pool:
+                os.kill(pid, signal.SIGKILL)
+        elif loss == "node":
+            nodes.kill(node)
+            node = nodes.start()
+        elif loss == "connection":
+            with broker.tap.outage():
+                eventually(lambda: "Connection to broker lost" in nodes.log(node), what="the node noticed")
+            eventually(lambda: nodes.log(node).count("Connected to") > 1, what="the node has reconnected")
+        else:
+            nodes.store.processes[nodes.store.master()].kill()
+        nodes.go()
+        nodes.wait_until_acknowledged(node)
+        assert set(nodes.unstored()) <= {*revoked, body}, "an acknowledged task lacks its result"
+        eventually(lambda: body not in nodes.unstored(), what="the chord has finished")
+        nodes.kill(node)
+    after = nodes.counts()
+    assert [name for name in revoked if after[name] > before[name]] == [], "a revoked task has started"
+    assert {nodes.app.AsyncResult(name).state for name in revoked} <= {states.SUCCESS, states.REVOKED}
+    if loss in {"process", "master"}:  # the node has kept its results
+        assert after.total() - len(after) <= (len(pool) if loss == "process" else 0)
+
+
+@pytest.mark.parametrize(
+    ("step", "loss"),
+    [
+        pytest.param(step, loss, marks=pytest.mark.gate if (step, loss) in GATE else pytest.mark.long)
+        for step in STEPS
+        for loss in LOSSES
+    ],
+)
+def test_no_acknowledged_task_lacks_its_result_and_no_revoked_task_starts(
+    request: pytest.FixtureRequest, tmp_path: Path, step: str, loss: str
+) -> None:
+    if loss == "master":
+        with resultstore.running(tmp_path, replicated=True) as store:
+            lose(request.getfixturevalue("nodes_on")(store), loss, step)
+    else:
+        lose(request.getfixturevalue("nodes_on")(request.getfixturevalue("replicated")), loss, step)
+
+
+@pytest.mark.gate
+def test_a_node_that_acknowledges_early_is_found_out(nodes: Nodes) -> None:
+    with pytest.raises(AssertionError, match="an acknowledged task lacks its result"):
+        lose(nodes, "node", "write", MUTANT="1")
+
+
+@pytest.mark.gate
+def test_a_power_cut_during_a_flush_loses_no_result(nodes_on: Callable[..., Nodes], tmp_path: Path) -> None:
+    slow = SlowDisk(tmp_path)
+    with (
+        cutdisk.mounted(tmp_path) as disk,
+        resultstore.running(disk.path, replicated=False, disk=slow) as store,
+    ):
+        subprocess.run(["sync", "--file-system", disk.path], check=True)
+        nodes = nodes_on(store)
+        nodes.send(100)
+        body = nodes.send_chord(80)
+        slow.delay(5)
+        node = nodes.start_held(MEMBERS="1", BLOCK="go")
+        with slow.stalled():
+            nodes.go()
+            eventually(lambda: slow.held, what="the store flushes")
+            disk.cut(lambda: (nodes.kill(node), store.stop()))
+        store.start()
+        assert nodes.unstored()
+        nodes.wait_until_acknowledged(nodes.start())
+        assert set(nodes.unstored()) <= {body}
+        nodes.wait_for_results()
