@@ -160,11 +160,11 @@ def detect(root: Path, app: str = "", named: sources.Named | None = None) -> Det
     hook, place = django.release_hook(root, folder, own_files, migrations)
     if hook:
         declared.taken.append(f"{place}: `{hook}`, as a hook that runs before each release")
+    elif not migrations:
+        migrations = django.usual_migration(root, folder)
     for text, origin in migrations.items():
         if text not in hook and origin != place:
             declared.omitted.append(f"{origin}: `{text}`; run it yourself, or in `hooks`")
-    if not hook and not migrations and (folder / django.ALEMBIC).is_file():
-        declared.omitted.append(f"{django.ALEMBIC}: `alembic upgrade head`; run it yourself, or in `hooks`")
     unread = production.worker.warnings if production.worker and not production.is_borrowed else ()
     problems = tuple(
         dict.fromkeys([*services.warnings, *unread, *_left_behind(services, declared, own_files)])

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.init.translate import Translation
 
-ALEMBIC: Final = "alembic.ini"
+_ALEMBIC: Final = "alembic.ini"
 _MANAGE: Final = "manage.py"
 _SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
 #: Settings that name a database server. A SQLite file would be in the release, which is read-only on hosts.
@@ -32,13 +32,22 @@ def release_hook(root: Path, folder: Path, modules: list[Path], declared: dict[s
             return command.strip(), f"Procfile:{number}"
     manage = _manage(folder)
     if manage and any("DATABASES" in text and _SERVER.search(text) for text in map(_text, modules)):
-        return f"python {manage.relative_to(folder)} migrate --noinput", str(manage.relative_to(root))
-    settings = _text(folder / ALEMBIC)
+        return _migrate(manage, folder), str(manage.relative_to(root))
+    settings = _text(folder / _ALEMBIC)
     if settings and not re.search(r"(?m)^sqlalchemy\.url\W+sqlite", settings):
         for command in ("alembic upgrade head", "alembic upgrade heads"):
             if command in declared:
                 return command, declared[command]
     return "", ""
+
+
+def usual_migration(root: Path, folder: Path) -> dict[str, str]:
+    """Return the migration command of the project's framework, if any, with the file that suggests it."""
+    if (folder / _ALEMBIC).is_file():
+        return {"alembic upgrade head": _ALEMBIC}
+    # Settings that default to SQLite often take a server from a variable.
+    manage = _manage(folder)
+    return {_migrate(manage, folder): str(manage.relative_to(root))} if manage else {}
 
 
 def add_settings(production: Translation, folder: Path) -> None:
@@ -63,6 +72,10 @@ def add_settings(production: Translation, folder: Path) -> None:
     production.omitted.append(
         f"{_SETTINGS}; set it if the default, {default[1]}, has DEBUG or other development values"
     )
+
+
+def _migrate(manage: Path, folder: Path) -> str:
+    return f"python {manage.relative_to(folder)} migrate --noinput"
 
 
 def _manage(folder: Path) -> Path | None:

@@ -148,7 +148,7 @@ def stand_in(declared: list[Service]) -> Service | None:
 def unread(declared: list[Service]) -> list[str]:
     """Describe the commands that seem to run Celery, but gave no worker node."""
     return [
-        f"{place}: a command of `{service.name}` that may run Celery; if it does, add its worker node by hand"
+        f"{place}: cannot tell whether `{service.name}` starts a worker; if so, add it to `worker_nodes`"
         for service in declared
         # Flower's services often wait with `celery inspect`.
         if all(command.name != "flower" for command in service.commands)

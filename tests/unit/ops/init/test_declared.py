@@ -437,7 +437,7 @@ def test_follows_a_script_and_its_arguments(tmp_path: Path, command: str, script
 )
 def test_names_a_command_that_gives_no_node(tmp_path: Path, service: str, script: str, place: str) -> None:
     found = detect(project(tmp_path, f"a: {{command: celery -A shop worker}}\n{service}", run=script))
-    assert [line.partition(": a command of ")[0] for line in found.declared.omitted] == [place]
+    assert [line.partition(": cannot tell whether ")[0] for line in found.declared.omitted] == [place]
 
 
 def test_a_worker_gets_only_the_variables_of_dotenv_that_it_names(tmp_path: Path) -> None:

@@ -215,9 +215,16 @@ def test_writes_the_migration_hook(tmp_path: Path, files: dict[str, str], hooks:
     assert list(loader.load("production", tmp_path).hooks.before_release) == hooks
 
 
-def test_advises_a_hook_for_alembic_if_no_service_runs_it(tmp_path: Path) -> None:
-    omitted = init(tmp_path, {"alembic.ini": "[alembic]"})["omitted"]
-    assert omitted == ["alembic.ini: `alembic upgrade head`; run it yourself, or in `hooks`"]
+@pytest.mark.parametrize(
+    ("files", "advice"),
+    [
+        ({"alembic.ini": "[alembic]"}, "alembic.ini: `alembic upgrade head`"),
+        ({"manage.py": MANAGE, "a.py": "DATABASES = parse(os.getenv('DB'))"}, f"manage.py: `{MIGRATE}`"),
+    ],
+)
+def test_names_the_migration_that_got_no_hook(tmp_path: Path, files: dict[str, str], advice: str) -> None:
+    omitted = [line for line in init(tmp_path, files)["omitted"] if not line.startswith("production:")]
+    assert omitted == [f"{advice}; run it yourself, or in `hooks`"]
 
 
 @pytest.mark.parametrize("others", [{}, {"Dockerfile": "COPY tools /opt/bin"}])
