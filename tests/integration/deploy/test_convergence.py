@@ -50,7 +50,7 @@ def live_state(cluster: LocalCluster) -> dict[str, Any]:
 
 @pytest.mark.gate
 def test_up_reinstalls_a_damaged_release_and_restarts_its_services(cluster: LocalCluster) -> None:
-    (module,) = cluster.release_bin.parent.glob("lib/*/site-packages/tasks/hello.py")
+    (module,) = cluster.release_bin.parent.glob("lib/*/site-packages/app-project/tasks/hello.py")
     command = cluster.release_bin / "clusterkit-worker"
     contents, before = [module.read_bytes(), command.read_bytes()], cluster.pids()
     module.write_bytes(b"")

@@ -165,9 +165,10 @@ revision, down_revision = "users", None
 def upgrade():
     op.execute("CREATE TABLE users (name text)")
 """,
+            "backend/queries/count.sql": "SELECT count(*) FROM users",  # as Django-CRM's templates
             "backend/shop/__init__.py": "",
             "backend/shop/tasks.py": """\
-import os, sqlalchemy
+import os, pathlib, sqlalchemy
 from celery import Celery
 
 app = Celery("shop", broker="redis://redis")
@@ -175,7 +176,8 @@ engine = sqlalchemy.create_engine(os.environ["DATABASE_URL"].replace("postgres:"
 @app.task
 def count_users():
     with engine.connect() as connection:
-        return connection.exec_driver_sql("SELECT count(*) FROM users").scalar()
+        query = pathlib.Path(__file__).parents[1] / "queries/count.sql"
+        return connection.exec_driver_sql(query.read_text()).scalar()
 """,
         },
         ("alembic current", "users (head)"),

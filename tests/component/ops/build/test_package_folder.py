@@ -77,11 +77,58 @@ def test_hooks_and_services_find_the_files_that_the_wheel_lacks(tmp_path, source
     python, packages = install(tmp_path, app)
 
     service = subprocess.check_output([python, "-I", "-c", "import make_celery"], text=True)
-    assert service == f"{packages}/shop/__init__.py invoice\n"
+    assert service == f"{packages}/app-project/{source}shop/__init__.py invoice\n"
     (hook,) = run("cat alembic.ini $CLUSTERKIT_APP_FOLDER/bin/migrate", directory=tmp_path, python=python)
     assert hook.output == "[alembic]\n#!/bin/sh"
     assert zipfile.ZipFile(app.wheel).getinfo("app-project/bin/migrate").external_attr >> 16 & 0o111
     assert app.remarks == ()
+
+
+@pytest.mark.parametrize("source", ["", "src/"])
+def test_a_service_finds_the_files_beside_its_package(tmp_path, source):
+    """As a Django project does, whose `BASE_DIR / "templates"` is in no wheel."""
+    base = f"import pathlib; BASE_DIR = pathlib.Path(__file__).parents[{1 + bool(source)}]"
+    files = {
+        "pyproject.toml": PYPROJECT + (f'package-dir."" = "{source}"' if source else ""),
+        f"{source}shop/__init__.py": base,
+        "make_celery.py": "import shop; print((shop.BASE_DIR / 'templates/mail.html').read_text())",
+        "templates/mail.html": "welcome",
+    }
+    python, _ = install(tmp_path, make(tmp_path, files, "make_celery:app"))
+    assert subprocess.check_output([python, "-I", "-c", "import make_celery"], text=True) == "welcome\n"
+
+
+def test_the_package_keeps_its_metadata_and_hides_no_dependency(tmp_path):
+    files = {"pyproject.toml": OWN_BACKEND, "own.py": BACKEND, "shop/__init__.py": "", "celery.py": "1 / 0"}
+    app = make(tmp_path, files | {"company/orders/__init__.py": ""})
+    assert {name for name in shipped(app) if "app-project" not in name} == {"company/orders/__init__.py"}
+    python, packages = install(tmp_path, app)
+    (packages / "celery.py").write_text("")
+    code = "import celery, importlib.metadata as m; print(m.version(*m.packages_distributions()['shop']))"
+    assert subprocess.check_output([python, "-I", "-c", code], text=True) == "1\n"
+    with zipfile.ZipFile(app.wheel) as wheel:
+        assert wheel.read("shop-1.dist-info/RECORD").decode().split(",,\n")[:-1] == wheel.namelist()
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param(
+            {"pyproject.toml": OWN_BACKEND, "own.py": BACKEND, "shop/__init__.py": "", "shop/a.html": ""},
+            id="the build puts files beside the package",
+        ),
+        pytest.param(
+            {"pyproject.toml": PYPROJECT + 'package-dir."" = "src"', "shop.py": "1 / 0"}
+            | {"src/shop/__init__.py": "", "src/shop/a.html": ""},
+            id="a script has the package's name",
+        ),
+    ],
+)
+def test_a_package_that_cannot_move_stays_installed_with_its_data_files(tmp_path, files):
+    python, packages = install(tmp_path, make(tmp_path, files))
+    service = subprocess.check_output([python, "-I", "-c", "import shop; print(*shop.__path__)"], text=True)
+    assert service == f"{packages}/shop\n"
+    assert (packages / "shop/a.html").exists()
 
 
 def test_the_sources_do_not_hide_a_built_module_from_a_hook(tmp_path):
@@ -113,7 +160,7 @@ def test_a_package_and_a_plain_folder_leave_out_the_same_files(tmp_path):
         selection = Selection(("dump/wanted.sql",), (tmp_path / kind / "project/live.env",))
         apps[kind] = make(tmp_path / kind, files | {"pyproject.toml": pyproject}, selection=selection)
     expected = {f"app-project/{name}" for name in (*kept, "pyproject.toml")}
-    assert shipped(apps["package"]) == {"shop/__init__.py", *expected}
+    assert shipped(apps["package"]) == expected
     assert apps["package"].remarks == apps["plain"].remarks
     assert ".env, dump/users.sql, key.json, live.env, shop/key.json: " in apps["package"].remarks[0]
 
@@ -121,7 +168,7 @@ def test_a_package_and_a_plain_folder_leave_out_the_same_files(tmp_path):
 def test_leaves_out_a_list_of_packages_with_a_password(tmp_path):
     files = {"shop/__init__.py": "", "requirements/ci.txt": "--index-url https://me:secret@pypi.example/"}
     app = make(tmp_path, files | {os.fsdecode(b"caf\xe9.txt"): ""})
-    assert shipped(app) == {"shop/__init__.py", "app-project/shop/__init__.py", "app-project/pyproject.toml"}
+    assert shipped(app) == {"app-project/shop/__init__.py", "app-project/pyproject.toml"}
     assert app.remarks == ("the release does not include requirements/ci.txt: a URL there has a password",)
 
 

@@ -53,6 +53,7 @@ def packed(folder, settings="", package="shop"):
     for member, file in layer.members(*built.archives.values()):
         if member.startswith((package, "app_source")):
             names |= {name.split(f"/{plain_folder.NAME}/")[-1] for name in zipfile.ZipFile(file).namelist()}
+    names = {name.removeprefix("app-project/") for name in names}
     inside = {name.partition("/")[2] for name in names if name.startswith(f"{package}/") and name[-1] != "/"}
     return inside - {"__init__.py"}, " ".join(built.notes)
 

@@ -70,7 +70,7 @@ def repo(tmp_path: Path) -> Path:
 def test_builds_the_ref_and_subdirectory_of_a_git_url(repo: Path, tmp_path: Path) -> None:
     url = f"git+file://{repo}"
     wheel = make(tmp_path, f"{url}@v1#subdirectory=jobs").wheel
-    assert zipfile.ZipFile(wheel).read("shop/__init__.py") == b"red"
+    assert zipfile.ZipFile(wheel).read("app-project/src/shop/__init__.py") == b"red"
     assert repository.commit(f"{url}@v1#subdirectory=jobs") != repository.commit(url)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import shutil
 import sys
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime.core.config.app_setup import APP_FOLDER
+from clusterkit.runtime.core.config.app_setup import APP_FOLDER, PROJECT_FOLDER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -151,7 +152,9 @@ def written_into(installed: Path) -> list[str]:
         written += [
             path for path in paths if "/__pycache__/" not in path and os.lstat(path).st_mtime_ns > finished
         ]
-    return sorted(path.rpartition("/site-packages/")[2].removeprefix(f"{APP_FOLDER}/") for path in written)
+    return sorted(
+        re.sub(rf".*/site-packages/(({APP_FOLDER}|{PROJECT_FOLDER})/)?", "", path) for path in written
+    )
 
 
 def _here(cluster: Cluster) -> Cluster:

@@ -65,7 +65,7 @@ def working_directory(*, for_hook: bool = False) -> Path | None:
     """Return the app's folder, or None if a service or hook stays in the service's own directory.
 
     A package's services stay there, because Celery puts the working directory first on `sys.path`: the
-    project's files would hide the installed package and its dependencies.
+    project's files would hide the package's dependencies.
     """
     if _recorded().get("working_directory") == "state":
         return None
