@@ -110,6 +110,7 @@ def init(  # noqa: PLR0913 - one for each option
         # After .gitignore, which must cover the secrets from the start.
         done.files |= {path: _create(path, text) for path, text in new.items()}
         done.files |= {path: _update(path, text) for path, text in schema.documents(root / CLUSTERS).items()}
+        done.warnings += _ignored_by_git(root, [path for path in new if path.name != loader.SECRETS_FILE])
     except OSError as error:
         raise BadInputError(
             f"cannot read or write {error.filename}: {error.strerror}",
@@ -256,6 +257,16 @@ def _ignore_lines(file: Path) -> str:
     present = file.read_text("utf-8-sig", "replace").splitlines() if file.exists() else []
     missing = [line for line in _IGNORED if line not in present]
     return "\n".join(["# clusterkit: local state and unencrypted secrets", *missing, ""]) if missing else ""
+
+
+def _ignored_by_git(root: Path, files: list[Path]) -> list[str]:
+    """Return a warning if git ignores any of ``files``, as the common pattern `[Ll]ocal` makes it do."""
+    ignored = plain_folder.ignored(root) if files else ()
+    paths = sorted(path for path in ignored if any(file.is_relative_to(path) for file in files))
+    names = [str(path.relative_to(root)) for path in paths if set(paths).isdisjoint(path.parents)]
+    lines = "".join(f"\n  !/{name}" for name in names)
+    warning = f"git ignores files that a clone needs. To commit them, add to .gitignore:{lines}"
+    return [warning] if names else []
 
 
 def _workflow(root: Path) -> dict[Path, str]:

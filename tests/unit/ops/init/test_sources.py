@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -300,3 +301,16 @@ def test_setuptools_advice_names_the_package_that_was_found_before(
     warnings = init(tmp_path, files)["warnings"]
     assert [warning.partition("include = ")[2] for warning in warnings] == ([advice] if advice else [])
     assert (tmp_path / "pyproject.toml").read_text() == GROUPS
+
+
+@pytest.mark.parametrize("pattern", ["[Ll]ocal", "deploy/", "*.pyc"])
+def test_warns_if_git_ignores_a_new_inventory(tmp_path: Path, pattern: str) -> None:
+    files = {".gitignore": pattern, "compose.yml": compose(PRODUCTION.replace("MODE", "API_TOKEN"))}
+    warnings = [text for text in init(tmp_path, files)["warnings"] if text.startswith("git ignores")]
+    assert (tmp_path / "deploy/clusters/local/secrets.yml").exists()
+    assert len(warnings) == (pattern != "*.pyc")
+    with (tmp_path / ".gitignore").open("a") as file:
+        file.writelines(f"{line.strip()}\n" for text in warnings for line in text.splitlines()[1:])
+    git(tmp_path, "add", ".")
+    tracked = subprocess.check_output(["git", "ls-files", "deploy/clusters/local"], cwd=tmp_path, text=True)
+    assert [Path(name).name for name in tracked.split()] == ["all.yml", "hosts.yml"]
