@@ -46,8 +46,8 @@ def explain(title: str, output: str, cluster: Cluster) -> ReleaseError:
         if explained := _missing_module(missing[1], cluster):
             return ReleaseError(f"{title}\n{explained[0]}\n{details}", next_step=explained[1])
         next_step = (
-            f"add the package that has {missing[1]} to the app's dependencies, or correct celery_app or"
-            " app_source (docs/reference/init.md#how-the-app-is-built)"
+            f"add the package that has {missing[1]} to the app's dependencies or to app_source, or correct"
+            " celery_app (docs/reference/init.md#dependencies)"
         )
     return ReleaseError(f"{title}\n{details}", next_step=next_step)
 

@@ -39,7 +39,8 @@ def shortened(
 def summary(error: BaseException) -> str:
     """Return a marked line for ``error`` and each of its causes (`raise ... from`), the last cause first.
 
-    Exceptions that were merely being handled are omitted: most are expected, such as a failed lookup.
+    Exceptions that were merely being handled are omitted: most are expected, such as a failed lookup. A
+    missing module counts as a cause if the error names it, as Django's error does for a database driver.
     """
     lines: list[str] = []
     link: traceback.TracebackException | None = traceback.TracebackException.from_exception(error)
@@ -55,7 +56,9 @@ def summary(error: BaseException) -> str:
         lines.insert(
             0, text + "".join(f" ({place.rpartition('site-packages/')[2]})" for place in places[-1:])
         )
-        link = link.__cause__
+        missing = re.match(r"No module named '([\w.]+)'", str(link.__context__))
+        is_named = missing and missing[1] in re.findall(r"\w+(?:\.\w+)*", text)
+        link = link.__cause__ or (link.__context__ if is_named else None)
     return _MARK + f"\n{_MARK}".join(
         [lines[0], *(f"which caused {line}" for line in lines[1:]), *_advice(error)]
     )

@@ -266,6 +266,24 @@ def test_advises_a_dependency_for_a_missing_module(tmp_path: Path) -> None:
     assert explained.next_step.startswith("add the package that has redis")
 
 
+@pytest.mark.parametrize(
+    ("message", "advice"),
+    [
+        ("Error loading psycopg2 or psycopg module", "add the package that has psycopg2"),
+        ("no key", "fix the app"),
+    ],
+)
+def test_advises_a_dependency_if_another_error_names_the_missing_module(
+    tmp_path: Path, message: str, advice: str
+) -> None:
+    write(tmp_path, **{"shop.py": APP})
+    scaffold.init(tmp_path)
+    error = RuntimeError(message)
+    error.__context__ = ModuleNotFoundError("No module named 'psycopg2'")
+    output = f"h1: failed\n{import_error.summary(error)}"
+    assert import_failure.explain("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
+
+
 def project(folder: Path, services: str, **files: str) -> Path:
     """Write a repository whose `compose.yaml` has ``services``, and in which Git ignores `private*`."""
     compose = "services:\n" + textwrap.indent(services, "  ")
