@@ -12,12 +12,14 @@ if TYPE_CHECKING:
 
 #: Only random ids are shortened. An app's own id, such as `order-12`, may be the start of another task's.
 _WHOLE, _SHORT = re.compile("[0-9a-f-]{32,}"), re.compile("[0-9a-f-]{8,}")
+#: The ids of one `submit_many` differ only in their last group, which counts the items.
+_COUNTED: Final = re.compile("[0-9a-f-]{23}-0000[0-9a-f]{8}")
 _SHOWN: Final = len("01234567-89ab")
 
 
 def shorten(task_id: str) -> str:
-    """Return the first 13 characters of a UUID or hash, or any other id unchanged."""
-    return task_id[:_SHOWN] if _WHOLE.fullmatch(task_id) else task_id
+    """Return the first 13 characters of a random UUID or hash, or any other id unchanged."""
+    return task_id[:_SHOWN] if _WHOLE.fullmatch(task_id) and not _COUNTED.fullmatch(task_id) else task_id
 
 
 def is_short(text: str) -> bool:

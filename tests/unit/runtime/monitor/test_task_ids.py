@@ -8,7 +8,8 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.task_ids import expand, shorten
 
 ONE, OTHER = "1adc7e9e-5b0c-4a3e-9d57-0c1f6b2a8e44", "1adc7e9e-ffff-4a3e-9d57-0c1f6b2a8e44"
-KNOWN = ONE, OTHER, "import-2026-12-31-a", "123456789"
+OF_A_SUBMISSION = (f"451f6312-91f4-4a3e-9d57-{index:012x}" for index in (0, 1, 99_999))
+KNOWN = ONE, OTHER, *OF_A_SUBMISSION, "import-2026-12-31-a", "123456789"
 
 
 @pytest.mark.parametrize("task_id", KNOWN)
