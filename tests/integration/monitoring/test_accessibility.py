@@ -13,6 +13,7 @@ from celery import chord
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.monitor import flower
 from tests.support.clients import browser
 from tests.support.harness import ROOT, WAIT_TIMEOUT, eventually
@@ -87,6 +88,9 @@ def page(cluster: LiveCluster, app: Celery) -> Iterator[Page]:
         chord(members, app.signature("tasks.probes.echo")).apply_async()
         app.send_task("tasks.probes.echo", ["later"], countdown=3_600)
         app.send_task("tasks.probes.echo", ["waits"], queue="io")
+        submit_many("tasks.probes.sleep", [0, 0, -1], app=app, queue="default", job="with-a-failure")
+        submit_many("tasks.probes.echo", range(3), app=app, queue="io", job="waiting")
+        eventually(lambda: shows("/jobs", "1 failed"), what="the job has failed", every=0.5)
         for state, task_id in TASKS.items():
             eventually(
                 functools.partial(shows, f"/task/{task_id}?format=json", f'"{state}"'), what=state, every=0.5
@@ -100,6 +104,11 @@ def test_axe_reports_nothing_serious_on_any_page(page: Page, cluster: LiveCluste
     page.locator("[name=reason]").fill("a test")
     problems = violations(page)
     browser.confirm(page, "Pause")
+    problems += violations(page)
+
+    page.goto("/jobs")
+    page.get_by_role("button", name="Revoke: waiting").click()
+    page.locator(".kit-confirm").wait_for()
     problems += violations(page)
 
     root = urls.flower(cluster.model)

@@ -35,16 +35,40 @@ def search(cluster: Cluster, filters: dict[str, str], limit: int) -> Listing:
         BadInputError: a filter is invalid.
         ClusterUnreachableError: no monitor can read its history.
     """
-    pages, warnings = _read(cluster, "tasks", limit=limit, **filters)
+    pages, warnings = _search(cluster, "job" if filters.get("job") else "listing", limit=limit, **filters)
     answers = []
     for host, page in pages:
-        if page["refusal"]:
-            raise BadInputError(page["refusal"])
         gaps = [Gap(*gap) for gap in page["gaps"]]
         answers.append(histories.Answer(host, page["listing"], gaps))
     listing = histories.merge_listings(answers, filters, limit)
     listing["warnings"] += warnings
     return listing
+
+
+def matches(cluster: Cluster, filters: dict[str, str], *, finished: bool) -> tuple[list[str], list[str]]:
+    """Return the ids that any monitor has of the finished or the unfinished matches, and warnings.
+
+    Raises the errors of `search`.
+    """
+    pages, warnings = _search(cluster, "ids", ids="finished" if finished else "unfinished", **filters)
+    ids = dict.fromkeys(task_id for _, page in pages for task_id in page["ids"])
+    warnings += (warning for _, page in pages for warning in page["warnings"])
+    return list(ids), list(dict.fromkeys(warnings))
+
+
+def _search(
+    cluster: Cluster, needed: str, **query: str | int
+) -> tuple[list[tuple[str, dict[str, Any]]], list[str]]:
+    """`_read` the Tasks page, which must have the variable ``needed``: a page ignores unknown parameters."""
+    pages, warnings = _read(cluster, "tasks", **query)
+    for host, page in pages:
+        if page["refusal"]:
+            raise BadInputError(page["refusal"])
+        if needed not in page:
+            raise BadInputError(
+                f"Flower on {host} is too old for this request", next_step=cluster.command("cluster up")
+            )
+    return pages, warnings
 
 
 def task(cluster: Cluster, task_id: str) -> Description:

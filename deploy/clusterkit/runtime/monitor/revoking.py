@@ -1,39 +1,54 @@
-"""Revokes or terminates any number of tasks, and finds out what that has done to each."""
+"""Revokes or terminates any number of tasks, and finds out what that has done to each.
+
+A job is revoked by the ids of its items, like any other tasks. A revoke of their common prefix would be one
+entry in the store, but a second lookup for every task, and nodes of the previous release would ignore it.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.contract import job_records, masking
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.attempts import FINAL, State
-from clusterkit.runtime.errors import ClusterUnreachableError, RefusedError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, RefusedError
 from clusterkit.runtime.monitor.history import results
-from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.tasks import Task
+from clusterkit.runtime.monitor.queues import running
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from celery import Celery
     from redis import Redis
 
     from clusterkit.runtime.monitor.history.acts import Reporter
-    from clusterkit.runtime.monitor.history.queries import History
 
+#: What a confirmation says of a revoke, and of a terminate.
+EFFECT: Final = (
+    "Workers discard a revoked task instead of starting it, which fails its chord. A task that is already"
+    " running continues. This cannot be undone."
+)
+KILL_EFFECT: Final = (
+    "A running task is killed if its pool allows that, and is not retried. It may leave work half done."
+)
+#: The most items of a job that are revoked at once. Each takes about 100 bytes here and in the result store.
+LARGEST_JOB: Final = 1_000_000
 #: Seconds in which the event of a task that has just started reaches the history: a node and the recorder
 #: each collect events for 1 s.
 _EVENT_DELAY: Final = 2.0
 #: Seconds to wait for a terminated task. A prefork node kills a process that ignores the signal before that.
 _TERMINATION: Final = 20.0
 _POLL_INTERVAL: Final = 0.5
+#: Tasks that are in memory at once, with their results.
+_STEP: Final = 2_000
 _CHECK: Final = "check clusterkit cluster status"
 #: An outcome -> what it says of a task, after a revoke and after a terminate.
 _WORDS: Final = {
@@ -47,81 +62,149 @@ _WORDS: Final = {
 }
 
 
+class Target(NamedTuple):
+    """The tasks to revoke, which a message calls ``subject``."""
+
+    ids: Sequence[str]
+    subject: str
+    words: tuple[str, ...] = ()
+    """The filters that have selected the tasks, as options. A finished match is then not reported."""
+
+
+class Revoked(NamedTuple):
+    """The result of a revoke, and the number of tasks with each outcome."""
+
+    result: Result
+    counts: Counter[Outcome]
+
+
+def of_job(job: job_records.Job) -> Target:
+    """Return all tasks of ``job``, whether they were sent or not. Raise `BadInputError` for too many."""
+    if job.total > LARGEST_JOB:
+        raise BadInputError(
+            f"job {job.name!r} has {job.total:,} items, and at most {LARGEST_JOB:,} are revoked at once",
+            next_step="stop its script, then revoke it with the state `waiting` until nothing matches",
+        )
+    ids = [job_records.task_id(job.prefix, index) for index in range(job.total)]
+    return Target(ids, f"Job {job.name}", ("--job", job.name))
+
+
+def of_matches(ids: Sequence[str], filters: Mapping[str, str]) -> Target:
+    """Return the tasks ``ids``, which match ``filters``, the parameters of the Tasks page."""
+    used = {"task" if name == "name" else name: value for name, value in filters.items() if value}
+    subject = masking.masked("Tasks with " + ", ".join(f"{name} {value}" for name, value in used.items()))
+    return Target(ids, subject, tuple(word for name, value in used.items() for word in (f"--{name}", value)))
+
+
 @dataclass(frozen=True)
 class Revoker:
-    """Sends revokes with ``app``, and reads their effect from ``store`` and ``history``."""
+    """Sends revokes with ``app``, and reads their effect from the nodes and from ``store``."""
 
     app: Celery
     store: Redis
-    history: History
+    recorded: Callable[[Sequence[str]], Iterable[Task]]
+    """Returns those of some tasks that the history has."""
+    terminate: bool
+    on_step: Callable[[str], None]
+    """Takes a sentence about the progress."""
 
-    def revoke(self, ids: Sequence[str], subject: str, reporter: Reporter, *, terminate: bool) -> Result:
-        """Revoke the tasks ``ids``, which the message calls ``subject``.
-
-        A task that has finished is left alone, because a revoke would prevent its retry.
+    def revoke(self, target: Target, reporter: Reporter) -> Revoked:
+        """Revoke the ``target``. A finished task is left alone, because a revoke would prevent its retry.
 
         Raises:
             ClusterkitError: a server does not answer.
         """
-        outcomes = self._needless(ids, terminate=terminate)
-        if unfinished := [task_id for task_id in ids if task_id not in outcomes]:
+        needless = self.needless(target.ids)
+        outcomes, doubts = {} if target.words else needless, list[str]()
+        if unfinished := [task_id for task_id in target.ids if task_id not in needless]:
             try:
-                self.app.control.revoke(unfinished, terminate=terminate)
+                self.on_step(f"Revoking {len(unfinished):,}.")
+                self.app.control.revoke(unfinished, terminate=self.terminate)
                 for task_id in unfinished:
                     reporter.add(task_id, "")
                 reporter.flush()
-                outcomes |= self._effects(unfinished, terminate=terminate)
+                effects, doubts = self._effects(unfinished)
             except (OSError, AMQPError, OperationalError, RedisError) as error:
                 raise ClusterUnreachableError(
-                    f"{subject} may not be revoked, because a server stopped answering: {error!r}",
+                    f"{target.subject} may not be revoked, because a server stopped answering: {error!r}",
                     next_step=_CHECK,
                 ) from error
-        for task_id, outcome in outcomes.items():
-            reporter.add(task_id, outcome)
+            outcomes |= effects
+        self.on_step("Recording the outcomes.")
+        for task_id, effect in outcomes.items():
+            reporter.add(task_id, effect)
         counts = Counter(outcomes.values())
-        parts = [
-            words[terminate] if len(counts) == 1 else f"{counts[outcome]:,} {words[terminate]}"
-            for outcome, words in _WORDS.items()
-            if counts[outcome]
-        ]
-        return Result(Outcome.of_parts(counts), f"{subject}: {'. '.join(parts)}.")
+        outcome, message = Outcome.of_parts(counts), self._sentence(target, counts)
+        if silent := [doubt for doubt in doubts if doubt != running.NO_REPORTS]:
+            outcome = Outcome.PARTLY if outcome is Outcome.DONE else outcome
+            message += f" Some may still run, because {'; '.join(silent)}."
+        affected = (f"count={len(unfinished)}",) if target.words else ()
+        return Revoked(Result(outcome, message, affected), counts)
 
-    def _needless(self, ids: Sequence[str], *, terminate: bool) -> dict[str, Outcome]:
+    def _sentence(self, target: Target, counts: Counter[Outcome]) -> str:
+        words = {outcome: texts[self.terminate] for outcome, texts in _WORDS.items() if counts[outcome]}
+        if self.terminate and counts[Outcome.DONE] > 1:
+            words[Outcome.DONE] = "terminated or kept from starting"
+        if len(words) > 1 or target.words:
+            words = {outcome: f"{counts[outcome]:,} {text}" for outcome, text in words.items()}
+        return f"{target.subject}: {'. '.join(words.values()) or 'nothing is left to revoke'}."
+
+    def needless(self, ids: Sequence[str]) -> dict[str, Outcome]:
+        """Return the outcome for each task that has finished or is revoked. Raise `RefusedError`."""
         try:
-            tasks = self._read(ids)
+            return {
+                task.id: Outcome.LATE if task.state in FINAL - {State.REVOKED} else Outcome.ALREADY
+                for task, _ in self._read(ids, "Looking up")
+                if task.state in FINAL or (task.revoked and not self.terminate)
+            }
         except RedisError as error:
             raise RefusedError(
                 f"nothing was revoked, because the result store does not answer: {error}", next_step=_CHECK
             ) from error
-        return {
-            task.id: Outcome.LATE if task.state in FINAL - {State.REVOKED} else Outcome.ALREADY
-            for task in tasks
-            if task.state in FINAL or (task.revoked and not terminate)
-        }
 
-    def _effects(self, ids: Sequence[str], *, terminate: bool) -> dict[str, Outcome]:
-        deadline = time.monotonic() + (_TERMINATION if terminate else 0)
+    def _effects(self, ids: Sequence[str]) -> tuple[dict[str, Outcome], list[str]]:
+        """Return the outcome for each task, and a sentence for each node that may still run some."""
+        deadline = time.monotonic() + (_TERMINATION if self.terminate else 0)
         time.sleep(_EVENT_DELAY)
+        outcomes: dict[str, Outcome] = {}
         while True:
-            outcomes = {task.id: _effect(task, terminate=terminate) for task in self._read(ids)}
-            if Outcome.PARTLY not in outcomes.values() or time.monotonic() > deadline:
-                return outcomes
+            started, doubts = self._running(set(ids))
+            for task, result in self._read(ids, "Revoked. Checking"):
+                # Without an answer, a task that a node had when it was revoked may be running.
+                may_run = not task.attempts and result.ran_when_revoked
+                may_run = may_run or (self.terminate and task.reported is State.UNKNOWN)
+                outcomes[task.id] = _effect(task, is_running=task.id in started or bool(doubts and may_run))
+            ids = [task_id for task_id in ids if outcomes[task_id] is Outcome.PARTLY]
+            if not ids or time.monotonic() > deadline:
+                return outcomes, doubts
             time.sleep(_POLL_INTERVAL)
 
-    def _read(self, ids: Sequence[str]) -> list[Task]:
-        known: dict[str, Task] = {}
-        with contextlib.suppress(HistoryError):  # the store still knows the finished tasks
-            known = {task.id: task for task in self.history.tasks(ids)}
-        tasks = [known.get(task_id) or Task(task_id) for task_id in ids]
-        for task, result in zip(tasks, results.read(self.store, ids), strict=True):
-            result.update(task)
-            if result.ran_when_revoked and not task.attempts:  # a node has it, and has sent no event
-                task.stored = task.stored or State.STARTED
-        return tasks
+    def _running(self, ids: set[str]) -> tuple[set[str], list[str]]:
+        """Return the running ones of ``ids``, and a sentence for each node whose tasks are unknown.
+
+        A node handles commands in order, so its answer also shows that it has the revoke.
+        """
+        for is_last in (False, True):  # a pool lists a revoked task for the moment in which it skips it
+            report = running.read(self.app, self.store)
+            ids = ids & {task["id"] for task in report["tasks"]}
+            if not ids or is_last:
+                break
+            time.sleep(_POLL_INTERVAL)
+        is_cut = report["total"] > len(report["tasks"])
+        return ids, report["unknown"] + (["the nodes run more tasks than they list"] if is_cut else [])
+
+    def _read(self, ids: Sequence[str], doing: str) -> Iterator[tuple[Task, results.Result]]:
+        for start in range(0, len(ids), _STEP):
+            self.on_step(f"{doing} {start:,} of {len(ids):,}." if start else "")
+            step = ids[start : start + _STEP]
+            known = {task.id: task for task in self.recorded(step)}
+            for task_id, result in zip(step, results.read(self.store, step), strict=True):
+                task = known.get(task_id) or Task(task_id)
+                result.update(task)
+                yield task, result
 
 
-def _effect(task: Task, *, terminate: bool) -> Outcome:
+def _effect(task: Task, *, is_running: bool) -> Outcome:
     if task.state in FINAL:
         return Outcome.DONE if task.state is State.REVOKED else Outcome.LATE
-    has_started = task.reported is State.STARTED
-    return Outcome.PARTLY if has_started or (terminate and task.reported is State.UNKNOWN) else Outcome.DONE
+    return Outcome.PARTLY if is_running or task.reported is State.STARTED else Outcome.DONE

@@ -59,6 +59,7 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "task list",
         "task search ann",
         "task stack 1adc7e9e",
+        "task revoke --job prices --yes",
         "failed list",
         "failed show 1adc",
         "failed retry --all",
@@ -101,6 +102,12 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
     assert error.next_step.startswith("if it was deployed from another checkout")
     assert error.next_step.endswith("for a new cluster: clusterkit cluster up --cluster test")
     assert not (inventory.root / ".cluster").exists()
+
+
+@pytest.mark.parametrize("arguments", [(), ("",), ("--search", " "), ("1adc7e9e", "--queue", "cpu")])
+def test_a_revoke_needs_either_ids_or_filters(arguments: tuple[str, ...], call: Call) -> None:
+    error = refused(call("task", "revoke", "--yes", *arguments), BadInputError)
+    assert error.next_step.startswith("pass either IDs, or filters")
 
 
 def test_run_refuses_a_cluster_on_hosts(inventory: Inventory) -> None:

@@ -58,6 +58,7 @@ Since = Annotated[str, typer.Option("--since", help="Filter by earliest failure:
 Until = Annotated[str, typer.Option("--until", help="Filter by latest failure: an age (2h) or a UTC time.")]
 Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class name of the error.")]
 Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
+Job = Annotated[str, typer.Option("--job", help="Filter by the name of a job of `submit_many`.")]
 To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
 Force = Annotated[
     bool, typer.Option("--force", help="Also retry expired, unregistered and incompatible calls.")
@@ -78,6 +79,7 @@ def list_failed(
     release: Release = "",
     kind: Kind = "",
     search: Search = "",
+    job: Job = "",
     limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
     redact: Redact = False,
     as_json: Json = False,
@@ -97,7 +99,7 @@ def list_failed(
     from clusterkit.ops.queues import dead_letters
 
     wanted = Selection((), task, queue, reason, error, release=release, kind=kind, search=search)
-    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead)
+    loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead)
     source, totals = selection.source, list[int]()
     gap = _warn_of_gap(loaded, source)
     groups, newest = Groups(), list[dict[str, Any]]()
@@ -205,6 +207,7 @@ def retry(
     release: Release = "",
     kind: Kind = "",
     search: Search = "",
+    job: Job = "",
     every: All = False,
     to: To = "",
     force: Force = False,
@@ -224,6 +227,7 @@ def retry(
       clusterkit failed retry 1adc7e9e
       clusterkit failed retry --error ConnectionError --since 2h
       clusterkit failed retry --search "timeout tenant-7"
+      clusterkit failed retry --job prices
       clusterkit failed retry --release 1f0c2a9b7d3e
       clusterkit failed retry --dead --all --to default
     """
@@ -233,15 +237,17 @@ def retry(
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
-    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead, every=every)
     gap = _warn_of_gap(loaded, selection.source)
     selections = [selection]
     if release and not ids and selection.source == FAILURES:
         periods = _periods(loaded, release)
         selections = [replace(selection, source=source, periods=periods) for source in (FAILURES, DEAD)]
     title = f"cluster {loaded.name}: retry {selection.source.noun}s"
-    with reported(loaded, "retry") as (entry, on_task), single_phase(title, "Retry") as doing:
-        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing, on_task=on_task)
+    with reported(loaded, "retry") as (entry, reporter), single_phase(title, "Retry") as doing:
+        done = dead_letters.replay_each(
+            loaded, selections, to=to, force=force, report=doing, on_task=reporter.add
+        )
         entry.conclude(done.result(f"Retried {counted(done.number, selection.source.noun)}."))
     for pause in dead_letters.pauses_of(loaded, done.queues):
         _warn(f"the tasks will wait, because {pause}")
@@ -300,6 +306,7 @@ def drop(
     release: Release = "",
     kind: Kind = "",
     search: Search = "",
+    job: Job = "",
     every: All = False,
     yes: Yes = False,
     as_json: Json = False,
@@ -320,7 +327,7 @@ def drop(
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
-    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead, every=every)
     source = selection.source
     gap = _warn_of_gap(loaded, source)
     surveyed = dead_letters.survey(loaded, selection, _slow_progress())
@@ -330,8 +337,8 @@ def drop(
     dropped, outcome = 0, Outcome.ALREADY
     if surveyed.matched:
         title = f"cluster {loaded.name}: drop {source.noun}s"
-        with reported(loaded, "drop") as (entry, on_task), single_phase(title, "Drop") as doing:
-            dropped = dead_letters.drop(loaded, selection, surveyed, path, doing, on_task=on_task)
+        with reported(loaded, "drop") as (entry, reporter), single_phase(title, "Drop") as doing:
+            dropped = dead_letters.drop(loaded, selection, surveyed, path, doing, on_task=reporter.add)
             outcome = Outcome.DONE if dropped else Outcome.LATE
             entry.conclude(Result(outcome, f"Dropped {counted(dropped, source.noun)} into {path}."))
     if as_json:
@@ -352,14 +359,20 @@ def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool)
     confirm(question, refusal, "nothing was dropped")
 
 
-def _select(name: str, wanted: Selection, *, dead: bool, every: bool = True) -> tuple[Cluster, Selection]:
-    """Load the cluster, and apply ``wanted`` to its dead letters or to its failed tasks.
+def _select(
+    name: str, wanted: Selection, job: str = "", *, dead: bool, every: bool = True
+) -> tuple[Cluster, Selection]:
+    """Load the cluster, and apply ``wanted`` and the name of a ``job`` to its dead letters or failed tasks.
 
     Raises:
-        BadInputError: ``wanted`` has no filter and ``every`` is false, or the cluster keeps no failed tasks.
+        BadInputError: there is no filter and ``every`` is false, the job is unknown, or the cluster keeps no
+            failed tasks.
     """
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime.monitor import job_progress
+
     source = DEAD if dead or wanted.reason else FAILURES
-    if wanted == Selection() and not every:
+    if wanted == Selection() and not (every or job):
         raise BadInputError(
             f"no {source.noun}s selected",
             next_step="pass IDs, a filter such as --task, --error or --search, or --all for all of them",
@@ -372,6 +385,9 @@ def _select(name: str, wanted: Selection, *, dead: bool, every: bool = True) -> 
             next_step="pass --dead for its dead letters; or remove `celery_settings` from the inventory, and"
             f" run {cluster.command('cluster up')}",
         )
+    if job:
+        with session.store(cluster) as store:
+            wanted = replace(wanted, prefix=job_progress.find(store, job).prefix)
     periods = _periods(cluster, wanted.release) if source == DEAD and wanted.release else ()
     return cluster, replace(wanted, source=source, periods=periods)
 

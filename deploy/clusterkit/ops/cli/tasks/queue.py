@@ -120,8 +120,8 @@ def load_file(
 
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
-    with reported(loaded, "restore") as (entry, on_task), single_phase(title, "Load") as doing:
-        done = dump.load(loaded, file, queue, doing, force=force, on_task=on_task)
+    with reported(loaded, "restore") as (entry, reporter), single_phase(title, "Load") as doing:
+        done = dump.load(loaded, file, queue, doing, force=force, on_task=reporter.add)
         entry.conclude(
             Result(Outcome.DONE, f"Published {counted(done.now, 'message')} to queue {done.queue}.")
         )

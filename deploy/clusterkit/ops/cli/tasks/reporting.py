@@ -16,13 +16,15 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.audit import AuditEntry
-    from clusterkit.runtime.monitor.queues.replay import OnTask
 
 
 @contextlib.contextmanager
-def reported(cluster: Cluster, verb: str) -> Iterator[tuple[AuditEntry, OnTask]]:
-    """Yield the entry of `actions.recorded`, and the function that takes the outcome for each task."""
-    with recorded(cluster, verb) as entry, Reporter(partial(connected, cluster), entry.act()) as reporter:
-        yield entry, reporter.add
+def reported(cluster: Cluster, verb: str, subject: str = "") -> Iterator[tuple[AuditEntry, Reporter]]:
+    """Yield the entry of `actions.recorded`, and the reporter of the outcome for each task."""
+    with (
+        recorded(cluster, verb, subject) as entry,
+        Reporter(partial(connected, cluster), entry.act()) as reporter,
+    ):
+        yield entry, reporter
     if reporter.warning:
         print_warnings(reporter.warning)

@@ -1,4 +1,4 @@
-"""The ``clusterkit task`` commands, which find tasks, list the running ones, and show a task or its stack."""
+"""The ``clusterkit task`` commands, which find, list, show and revoke tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
-from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.attempts import word
@@ -27,9 +27,21 @@ if TYPE_CHECKING:
 #: The members listed of a group.
 _LISTED = 10
 
-commands = command_group("Find tasks, list the running ones, and show a task's state, workflow or stack.")
+commands = command_group("Find and revoke tasks, list the running ones, and show a task's state or stack.")
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task's ID, whole or as a list shortens it.")]
+Job = Annotated[str, typer.Option(help="Only tasks of this job of `submit_many`.")]
+State = Annotated[
+    str,
+    typer.Option(
+        help="waiting, delayed, retrying, received, running, failed, dropped, skipped, succeeded,"
+        " revoked, ignored or unknown."
+    ),
+]
+Name = Annotated[str, typer.Option(help="Only tasks with this name.")]
+Queue = Annotated[str, typer.Option(help="Only tasks of this queue.")]
+Since = Annotated[str, typer.Option(help="Last event after this age (2h) or UTC time.")]
+Until = Annotated[str, typer.Option(help="Last event before this age or UTC time.")]
 
 
 @commands.command()
@@ -38,17 +50,12 @@ def search(
         str, typer.Argument(metavar="TEXT", help="An ID, or whole words of the name, arguments or error.")
     ] = "",
     cluster: ClusterName = DEFAULT_CLUSTER,
-    state: Annotated[
-        str,
-        typer.Option(
-            help="waiting, delayed, retrying, received, running, failed, dropped, skipped, succeeded,"
-            " revoked, ignored or unknown."
-        ),
-    ] = "",
-    task: Annotated[str, typer.Option(help="Only tasks with this name.")] = "",
-    queue: Annotated[str, typer.Option(help="Only tasks of this queue.")] = "",
-    since: Annotated[str, typer.Option(help="Last event after this age (2h) or UTC time.")] = "",
-    until: Annotated[str, typer.Option(help="Last event before this age or UTC time.")] = "",
+    state: State = "",
+    task: Name = "",
+    queue: Queue = "",
+    job: Job = "",
+    since: Since = "",
+    until: Until = "",
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number to list.")] = 20,
     as_json: Json = False,
 ) -> None:
@@ -60,14 +67,15 @@ def search(
     Examples:
       clusterkit task search ann@example.org
       clusterkit task search --state delayed --queue default
+      clusterkit task search --job prices --state failed
       clusterkit task search TimeoutError --since 12h --json | jq -r '.tasks[].id'
     """
     from clusterkit.ops.remote import pages
     from clusterkit.runtime.monitor import task_info, timetable
 
     loaded = load_deployed(cluster, containers=True)
-    filters = {"search": text, "state": state, "name": task, "queue": queue, "since": since, "until": until}
-    listing = pages.search(loaded, {name: readable(value) for name, value in filters.items()}, limit)
+    filters = _filters(search=text, state=state, name=task, queue=queue, job=job, since=since, until=until)
+    listing = pages.search(loaded, filters, limit)
     print_warnings(*map(readable, listing["warnings"]))
     if as_json:
         print_json(listing)
@@ -88,6 +96,52 @@ def search(
     print_line(f"{listing['summary']} The history begins {timetable.relative(listing['history_since'])}.")
     if listing["has_more"]:
         print_line(f"These are the newest {limit:,}. For more, raise --limit or set --until.")
+
+
+def _filters(**values: str) -> dict[str, str]:
+    """Return the parameters of the Tasks page that have a value."""
+    return {name: readable(value) for name, value in values.items() if value.strip()}
+
+
+@commands.command()
+def revoke(
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="ID", help="Task IDs, whole or as a list shortens them.")
+    ] = None,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    search: Annotated[str, typer.Option(help="Only tasks with these words, as in `task search`.")] = "",
+    state: State = "",
+    task: Name = "",
+    queue: Queue = "",
+    job: Job = "",
+    since: Since = "",
+    until: Until = "",
+    terminate: Annotated[bool, typer.Option("--terminate", help="Also kill the running tasks.")] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Keep tasks from starting, by ID or by the filters of `task search`.
+
+    Asks for confirmation with their number. A revoke cannot be undone, and leaves finished tasks alone.
+    `--job` alone covers the whole job, including unsent items. Other filters search the history.
+    Exits with 1 if the tasks have already finished.
+
+    \b
+    Examples:
+      clusterkit task revoke 1adc7e9e-5b0c --terminate
+      clusterkit task revoke --job prices
+      clusterkit task revoke --task shop.remind --search ann@example.org --state delayed --yes
+    """
+    from clusterkit.ops.cli.tasks import revoking
+
+    filters = _filters(search=search, state=state, name=task, queue=queue, job=job, since=since, until=until)
+    if bool(ids) == bool(filters) or not all(map(str.strip, ids or ())):
+        raise BadInputError(
+            "IDs and filters cannot be combined" if filters else "no task is selected, or an ID is empty",
+            next_step="pass either IDs, or filters such as --job, --task or --search",
+        )
+    loaded = load_deployed(cluster, containers=True)
+    revoking.run(loaded, [*map(readable, ids or ())], filters, terminate=terminate, yes=yes, as_json=as_json)
 
 
 @commands.command("list")

@@ -27,6 +27,7 @@ from clusterkit.runtime.monitor.flower import access, api, recording
 from clusterkit.runtime.monitor.flower.audit import AuditPage
 from clusterkit.runtime.monitor.flower.guide import GuidePage
 from clusterkit.runtime.monitor.flower.home import HomePage
+from clusterkit.runtime.monitor.flower.job_list import JobsPage
 from clusterkit.runtime.monitor.flower.page import STARTED
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
 from clusterkit.runtime.monitor.flower.schedule import SchedulePage
@@ -47,6 +48,7 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     HomePage,
     WorkersPage,
     WorkerPage,
+    JobsPage,
     QueuesPage,
     SchedulePage,
     TasksPage,

@@ -21,7 +21,7 @@ from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.queues.health import list_names
-from clusterkit.runtime.monitor.revoking import Revoker
+from clusterkit.runtime.monitor.revoking import EFFECT, KILL_EFFECT, Revoker, Target
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
@@ -29,24 +29,19 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.actions import Entry, Result
     from clusterkit.runtime.contract.task_listing import Description
+    from clusterkit.runtime.monitor.history.tasks import Task
 
 #: The most tasks that a confirmation or an entry of the audit log lists.
 LISTED: Final = 50
 #: Seconds to wait until the history has an action, so that the lists agree with its message.
 _RECORDING: Final = 5.0
-_REVOKE_DETAIL: Final = (
-    "Workers discard a revoked task instead of starting it, which fails its chord. A task that is already"
-    " running continues. This cannot be undone."
-)
-_TERMINATE_DETAIL: Final = (
-    "The task is killed if its pool allows that, and is not retried. It may leave work half done."
-)
 
 
 class TaskView(ActionPage):
     """A page that shows tasks of the history, and revokes them."""
 
     sign, tones = staticmethod(task_info.sign), TONES
+    _step = ""
 
     @staticmethod
     def age(started: str) -> str:
@@ -76,14 +71,23 @@ class TaskView(ActionPage):
         subject, items = self.identify(ids)
         which = "this task" if len(ids) == 1 else f"these {len(ids):,} tasks"
         command = verb, "task", *(ids if len(ids) <= LISTED else [f"count={len(ids)}"])
-        detail = _REVOKE_DETAIL if verb == "revoke" else _TERMINATE_DETAIL
+        detail = EFFECT if verb == "revoke" else KILL_EFFECT
         return Action(verb, command, f"{verb.capitalize()} {which}?", detail, subject, items=items)
 
     def act(self, entry: Entry, *path: str) -> Result:
         """Revoke or terminate the selected tasks."""
-        revoke = Revoker(self.capp, self.site.store, HISTORY).revoke
+        return self.revoke(entry, Target(self.selected(*path), entry.subject))
+
+    def revoke(self, entry: Entry, target: Target) -> Result:
+        """Carry out the revoke or terminate ``entry``."""
         terminate = entry.verb == "terminate"
-        return self.reported(entry, partial(revoke, self.selected(*path), entry.subject, terminate=terminate))
+        revoker = Revoker(self.capp, self.site.store, _recorded, terminate, partial(setattr, self, "_step"))
+        return self.reported(entry, lambda reporter: revoker.revoke(target, reporter).result)
+
+    def progress(self, entry: Entry) -> tuple[str, float | None]:
+        """Add the step that a revoke has reached."""
+        text, share = super().progress(entry)
+        return f"{text} {self._step}".rstrip(), share
 
     def reported(self, entry: Entry, act: Callable[[Reporter], Result]) -> Result:
         """Return the result of ``act``, once this monitor's history has what it has reported."""
@@ -140,6 +144,12 @@ class TaskPage(TaskView):
             )
         verb = "terminate" if self.get_body_argument("terminate", "") else "revoke"
         return await asyncio.to_thread(self.revocation, path, verb)
+
+
+def _recorded(ids: Sequence[str]) -> list[Task]:
+    with contextlib.suppress(HistoryError):  # the store still knows the finished tasks
+        return HISTORY.tasks(ids)
+    return []
 
 
 def _is_unmatched(task: Description) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 import re
 import time
@@ -16,11 +17,11 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
-from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor import job_progress, revoking, task_info
 from clusterkit.runtime.monitor.flower.actions import Action
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.jobs import Job, lengths
-from clusterkit.runtime.monitor.flower.task import TaskView
+from clusterkit.runtime.monitor.flower.task import LISTED, TaskView
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.queues import chord_outlook
@@ -31,6 +32,7 @@ from clusterkit.runtime.util.plurals import counted
 if TYPE_CHECKING:
     from celery import Celery
 
+    from clusterkit.runtime.contract import job_records
     from clusterkit.runtime.contract.actions import Entry, Result
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.contract.task_listing import Gap, Listing
@@ -57,6 +59,7 @@ _VIEWS: Final = {
 _MAIN_VIEWS: Final = ("", "WAITING", "STARTED", "FAILURE")
 #: The filters without a field of their own, which links set -> how the page describes them.
 _LINKED: Final = {
+    "job": "Of the job",
     "worker": "On the node",
     "release": "Of the release",
     "error": "With the error",
@@ -72,9 +75,10 @@ _MAX_COUNTED, _MAX_IN_VIEW = 100_000, 10_000
 _GROUPS: Final = 20
 #: The chords that are looked up for a confirmation.
 _MAX_CHORDS: Final = 1_000
-#: The latest jobs that wait for their confirmation, by the form's field `job`, and how many are kept.
-_asked: Final[dict[str, Job]] = {}
+#: The latest actions that wait for their confirmation, by the form's field `job`, and how many are kept.
+_asked: Final[dict[str, Job | revoking.Target]] = {}
 _MAX_ASKED: Final = 10
+_MORE: Final = "More tasks match; repeat this for the rest."
 _EFFECTS: Final = {
     "retry": "Each is sent to its queue once.",
     "drop": "Their messages are moved to a file on this host, from which clusterkit queue load can restore"
@@ -86,12 +90,12 @@ class TasksPage(TaskView):
     """Searches the history, and revokes, retries or drops tasks.
 
     The pressed button is named after the action. Its value is a task's id, or empty for the checked tasks.
-    With the field `all`, a retry or drop applies to all matches, or to those of the cause `group`.
+    With the field `all`, it applies to all matches, or a retry or drop to those of the cause `group`.
     """
 
     name, path, is_live = "tasks", "/tasks", True
     views, main_views, linked, most_counted = _VIEWS, _MAIN_VIEWS, _LINKED, _MAX_IN_VIEW
-    _job: Job | None = None
+    _job: Job | revoking.Target | None = None
 
     @property
     def filters(self) -> dict[str, str]:
@@ -105,23 +109,42 @@ class TasksPage(TaskView):
                 filters[name] = _utc(rounded(float(filters[name])))
         return filters
 
+    @functools.cached_property
+    def _named_job(self) -> job_records.Job | None:
+        name = self.filters["job"]
+        return job_progress.find(self.site.store, name) if name else None
+
+    @property
+    def _is_whole_job(self) -> bool:
+        return [name for name, value in self.filters.items() if value] == ["job"]
+
     def link(self, **changes: object) -> str:
         """Return the URL of this page with changed filters."""
         return self.tasks_url(**self.filters | {"limit": self.get_query_argument("limit", "")} | changes)
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return the `listing` (docs/reference/pages.md) and `gaps`, or a `refusal` or `history_error`."""
+        """Return the `listing` (docs/reference/pages.md) and `gaps`, or a `refusal` or `history_error`.
+
+        `job` is the progress of the job in the filters. With the parameter `ids`, return `_ids` instead.
+        """
         values: dict[str, Any] = {
             "queues": self.site.file.queues,
             "names": [],
             "refusal": "",
             "history_error": "",
         }
+        is_json = self.get_query_argument("format", "") == "json"
         try:
+            if is_json and (which := self.get_query_argument("ids", "")):
+                return values | await asyncio.to_thread(self._ids, finished=which == "finished")
             values["names"] = await asyncio.to_thread(HISTORY.names)
             listing, gaps = await asyncio.to_thread(self._listing)
-            if self.get_query_argument("format", "") != "json":  # the command does not print these
+            values["job"] = job = await asyncio.to_thread(self._job_progress)
+            if not is_json:  # the command does not print these
                 values |= await asyncio.to_thread(self._totals)
+                values["revocable"] = await asyncio.to_thread(self._revocable, job)
+            elif job:
+                listing["summary"] += f" {job_progress.sentence(job)}"
         except BadInputError as error:
             return values | {"listing": None, "refusal": f"{error}; {error.next_step}"}
         except HistoryError as error:
@@ -153,7 +176,27 @@ class TasksPage(TaskView):
             rerun=bool(filters["rerun"]),
             failed_since=failed.since.timestamp() if failed.since else None,
             failed_until=failed.until.timestamp() if failed.until else None,
+            prefix=self._named_job.prefix if self._named_job else "",
         )
+
+    def _job_progress(self) -> job_progress.Progress | None:
+        return job_progress.read(self.site.store, HISTORY, self._named_job) if self._named_job else None
+
+    def _revocable(self, job: job_progress.Progress | None) -> int:
+        """Return the number of tasks for "Revoke all", which needs a filter as the command does."""
+        if job and self._is_whole_job:
+            return job["total"] - job["finished"]
+        wanted = self._filter()
+        return HISTORY.count(replace(wanted, finished=False), _MAX_COUNTED) if wanted != Filter() else 0
+
+    def _ids(self, *, finished: bool) -> dict[str, Any]:
+        """Return the `ids` of the finished or unfinished matches, and `warnings` of missing ones."""
+        wanted = replace(self._filter(), finished=finished)
+        ids = HISTORY.ids(wanted, revoking.LARGEST_JOB if finished else _MAX_COUNTED)
+        warnings = [gap.warning for gap in _gaps(wanted)]
+        if not finished and len(ids) == _MAX_COUNTED:
+            warnings.append(_MORE)
+        return {"ids": ids, "warnings": warnings}
 
     def _totals(self) -> dict[str, Any]:
         """Return the `counts` of the views. For failures, add their `groups` and what the broker keeps."""
@@ -197,9 +240,7 @@ class TasksPage(TaskView):
         has_more = len(tasks) > limit
         del tasks[limit:]
         total = HISTORY.count(wanted, _MAX_COUNTED) if has_more or page > 1 else len(tasks)
-        gaps = [
-            gap for gap in HISTORY.gaps(wanted.since or 0) if not wanted.until or gap.since < wanted.until
-        ]
+        gaps = _gaps(wanted)
         warnings = [gap.warning for gap in gaps]
         try:
             results.refresh(self.site.store, tasks, HISTORY.gaps())
@@ -265,6 +306,8 @@ class TasksPage(TaskView):
     async def action(self, *_: str) -> Action:
         """Describe the revoke, retry or drop, and its tasks."""
         verb = next((verb for verb in _EFFECTS if verb in self.request.body_arguments), "")
+        if not verb and "revoke" in self.request.body_arguments and self.get_body_argument("all", ""):
+            verb = "revoke"
         if verb and self.get_body_argument("confirmed", ""):
             self._job = _asked.pop(self.get_body_argument("job", ""), None)
             if not self._job:
@@ -272,18 +315,43 @@ class TasksPage(TaskView):
                     "this confirmation has expired or was used", next_step="select the tasks again"
                 )
             self.action_timeout = 2.0  # the page shows the job's progress
+            if isinstance(self._job, revoking.Target):
+                return Action("revoke", ("task", "revoke", *self._job.words), subject=self._job.subject)
             return Action(
                 "retry" if self._job.is_retry else "drop", ("failed", verb), subject=self._job.subject
             )
         if verb:
             try:
-                return await asyncio.to_thread(self._ask, verb)
+                ask = self._ask_to_revoke if verb == "revoke" else functools.partial(self._ask, verb)
+                return await asyncio.to_thread(ask)
             except HistoryError as error:
-                raise ClusterkitError(str(error), next_step=f"use clusterkit failed {verb}") from error
+                command = "task revoke with IDs or --job" if verb == "revoke" else f"failed {verb}"
+                raise ClusterkitError(str(error), next_step=f"use clusterkit {command}") from error
         ids = self.selected()
         if not ids:
             raise BadInputError("no unfinished task is selected", next_step="check the tasks to revoke")
         return await asyncio.to_thread(self.revocation, ids)
+
+    def _ask_to_revoke(self) -> Action:
+        """Describe a revoke of all matches, and fix its tasks, so that it leaves later ones alone."""
+        items: tuple[str, ...]
+        if self._named_job and self._is_whole_job:
+            job = job_progress.read(self.site.store, HISTORY, self._named_job)
+            target, count = revoking.of_job(self._named_job), self._revocable(job)
+            items = (f"{target.subject}: {job['task']}",)
+            details = [job_progress.sentence(job), "The revoke covers all the rest."]
+        elif self._filter() == Filter():
+            raise BadInputError("no filter is set", next_step="choose a view, or search for the tasks")
+        else:
+            matches = self._ids(finished=False)
+            target, count = revoking.of_matches(matches["ids"], self.filters), len(matches["ids"])
+            items = self.identify(matches["ids"][:LISTED])[1]
+            items += (f"and {count - LISTED:,} more",) if count > LISTED else ()
+            details = ["Tasks that the history does not have yet are not affected.", *matches["warnings"]]
+        if not count:
+            raise BadInputError("no unfinished task matches now", next_step="change the filters")
+        question, detail = f"Revoke {counted(count, 'task')}?", " ".join([revoking.EFFECT, *details])
+        return Action("revoke", ("task", "revoke"), question, detail, fields=_keep(target), items=items)
 
     def _ask(self, verb: str) -> Action:
         """Describe a retry or drop, and fix its tasks, so that it leaves later failures alone."""
@@ -306,18 +374,13 @@ class TasksPage(TaskView):
                 "none of these tasks is failed and has a kept message now",
                 next_step="select tasks in the view Failed",
             )
-        key = uuid.uuid4().hex
-        _asked[key] = Job(verb == "retry", tasks, subject=subject)
-        for old in [*_asked][:-_MAX_ASKED]:
-            _asked.pop(old, None)
+        fields = _keep(Job(verb == "retry", tasks, subject=subject))
         details = [_EFFECTS[verb], *(self._chords(tasks) if verb == "retry" else ())]
         details.append("Later failures are not affected.")
         if len(tasks) == _MAX_COUNTED:
-            details.append("More tasks match; repeat this for the rest.")
+            details.append(_MORE)
         question = f"{verb.capitalize()} {counted(len(tasks), 'failed task')}?"
-        return Action(
-            verb, ("failed", verb), question, " ".join(details), fields=(("job", key),), items=items
-        )
+        return Action(verb, ("failed", verb), question, " ".join(details), fields=fields, items=items)
 
     def _chords(self, tasks: dict[str, Kept]) -> list[str]:
         """Return what a retry of ``tasks`` does to the chords of which they are members."""
@@ -332,6 +395,9 @@ class TasksPage(TaskView):
         """Revoke the tasks, or run the confirmed job."""
         if not (job := self._job):
             return super().act(entry)
+        if isinstance(job, revoking.Target):
+            self._job = None  # as below
+            return self.revoke(entry, job)
 
         def run(reporter: Reporter) -> Result:
             job.on_task = reporter.add
@@ -347,7 +413,9 @@ class TasksPage(TaskView):
     def progress(self, entry: Entry) -> tuple[str, float | None]:
         """Return the progress of a job."""
         job = self._job
-        return (job.summary(), len(job.seen) / len(job.tasks)) if job else super().progress(entry)
+        if not isinstance(job, Job):
+            return super().progress(entry)
+        return job.summary(), len(job.seen) / len(job.tasks)
 
 
 @dataclass(frozen=True)
@@ -363,6 +431,19 @@ class _InBroker:
             return None
         listed = HISTORY.count(Filter(state="FAILURE", kept=True), sum(kept))
         return *kept, sum(kept) - listed
+
+
+def _gaps(wanted: Filter) -> list[Gap]:
+    return [gap for gap in HISTORY.gaps(wanted.since or 0) if not wanted.until or gap.since < wanted.until]
+
+
+def _keep(asked: Job | revoking.Target) -> tuple[tuple[str, str], ...]:
+    """Keep ``asked`` for its confirmation, and return the hidden fields that name it."""
+    key = uuid.uuid4().hex
+    _asked[key] = asked
+    for old in [*_asked][:-_MAX_ASKED]:
+        _asked.pop(old, None)
+    return (("job", key),)
 
 
 def _utc(seconds: float) -> str:

@@ -77,6 +77,18 @@ class Filter:
     """Whether it is `Task.is_kept`."""
     closed: bool = False
     """Whether the state FAILURE includes dropped and skipped tasks, as it does for Celery."""
+    prefix: str = ""
+    """A `job_records.Job.prefix`."""
+    finished: bool | None = None
+    """Whether the task has ended or will not start. None matches both."""
+
+
+class Span(NamedTuple):
+    """A number of tasks, and the earliest and the latest of their last events."""
+
+    tasks: int
+    first: float
+    last: float
 
 
 class Stale(NamedTuple):
@@ -215,6 +227,18 @@ class History:
             schema.unpack_id(task_id): Kept(at, bool(is_dead), group_id or "")
             for task_id, at, is_dead, group_id in self._rows(query, limit=limit, **values)
         }
+
+    def ids(self, wanted: Filter, limit: int) -> list[str]:
+        """Return the ids of up to ``limit`` matching tasks, in any order."""
+        source, values = selection.of(vars(wanted))
+        rows = self._rows(f"SELECT id FROM {source} LIMIT :limit", limit=limit, **values)
+        return [schema.unpack_id(task_id) for (task_id,) in rows]
+
+    def spans(self, wanted: Filter) -> dict[State, Span]:
+        """Return the matching tasks of each state that has any."""
+        source, values = selection.of(vars(wanted))
+        query = f"SELECT state, count(*), min(updated), max(updated) FROM {source} GROUP BY state"
+        return {schema.STATES[state]: Span(*span) for state, *span in self._rows(query, **values)}
 
     def count(self, wanted: Filter, limit: int = 10_000) -> int:
         """Return the number of matching tasks, up to ``limit``; -1 counts all."""

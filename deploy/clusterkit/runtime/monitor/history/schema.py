@@ -96,6 +96,13 @@ PRAGMA user_version = {VERSION};
 ACTS: Final = """CREATE TABLE IF NOT EXISTS acts (
     task, action, verb, who, at, outcome, PRIMARY KEY (task, action)
 ) WITHOUT ROWID;"""
+#: The part of a packed id that the tasks of one `submit_many` share, and the test for such an id, whose index
+#: starts with zeros. The word index would take a second for each count of a job with 100,000 tasks.
+PREFIX, IS_COUNTED = "substr(id, 1, 10)", "substr(id, 11, 2) = x'0000'"
+#: It needs no version either, because SQLite keeps it up to date under every release.
+BY_PREFIX: Final = (
+    f"CREATE INDEX IF NOT EXISTS by_prefix ON tasks ({PREFIX}, state, updated) WHERE {IS_COUNTED};"
+)
 SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * 36})"
 MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
 _FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ?"

@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract.attempts import State, text
+from clusterkit.runtime.contract.attempts import FINAL, State, text
 from clusterkit.runtime.monitor.history import schema, text_search
 from clusterkit.runtime.monitor.history.tasks import DROPPED, VIEWS
 
@@ -20,6 +20,7 @@ IS_DROPPED: Final = f"instr(coalesce(json_extract(details, '$.detail'), ''), '{D
 IS_SKIPPED: Final = f"(outcome IS {FAILURE} AND node = '' AND json_extract(details, '$.dead') IS NULL)"
 IS_KEPT: Final = f"""(state = {FAILURE} AND json_extract(details, '$.discarded') IS NULL
     AND outcome IS NOT {schema.CODES[State.IGNORED]} AND NOT {IS_SKIPPED})"""
+_FINISHED: Final = FINAL | {State.REVOKING}
 #: What a view needs beyond its states.
 _OF_VIEW: Final = {
     "WAITING": "coalesce(due, 0) <= :now",
@@ -31,6 +32,7 @@ _OF_VIEW: Final = {
 _CONDITIONS: Final = {
     **{column: f"{column} = {schema.label(f':{column}')}" for column in ("name", "queue", "node", "release")},
     "parent_id": "parent_id = :parent_id",
+    "prefix": f"{schema.PREFIX} = :prefix AND {schema.IS_COUNTED}",
     "since": "updated >= :since",
     "until": "updated < :until",
     "received_since": f"updated + 1.0 * received / {schema.TICKS} >= :received_since",
@@ -53,7 +55,10 @@ def of(wanted: Mapping[str, schema.SqlValue]) -> tuple[str, dict[str, schema.Sql
     """Return the SQL after FROM, and its parameters, for the fields of a `queries.Filter`."""
     values = dict(wanted) | {"now": time.time(), "text": text(wanted["text"].strip())}
     values["parent_id"] = schema.pack_id(text(wanted["parent_id"]))
-    states = VIEWS.get(wanted["state"]) or [state for state in State if wanted["state"] in {"", state}]
+    values["prefix"] = bytes.fromhex(wanted["prefix"].replace("-", ""))
+    states = VIEWS.get(wanted["state"]) or {state for state in State if wanted["state"] in {"", state}}
+    if wanted["finished"] is not None:
+        states = states & _FINISHED if wanted["finished"] else states - _FINISHED
     # With a list of states, SQLite reads only the newest entries of each state in the index.
     conditions = [schema.among(states), _OF_VIEW.get(wanted["state"], "1")]
     conditions += [condition for name, condition in _CONDITIONS.items() if values[name]]
@@ -72,6 +77,7 @@ def of(wanted: Mapping[str, schema.SqlValue]) -> tuple[str, dict[str, schema.Sql
     # SQLite does not know which conditions are rare.
     indexes = {
         "by_error": has_failed,
+        "by_prefix": wanted["prefix"],
         "by_rerun": wanted["rerun"],
         "by_name": wanted["name"],
         "by_queue": wanted["queue"],

@@ -70,7 +70,7 @@ class Writer:
             self.database.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
-                f"BEGIN; {schema.TABLES} {schema.ACTS} COMMIT;"
+                f"BEGIN; {schema.TABLES} {schema.ACTS} {schema.BY_PREFIX} COMMIT;"
             )
         except Exception:
             self.database.close()

@@ -400,6 +400,8 @@ class Selection:
     """The exact `DeadLetter.kind`. With ``task``, it selects groups of `failure_groups`."""
     search: str = ""
     """Words that must all occur, in any case, in the fields that are shown. Hidden arguments never match."""
+    prefix: str = ""
+    """The start of each task id of a job."""
 
     def between(self, since: str, until: str, names: tuple[str, str] = ("--since", "--until")) -> Self:
         """Return a copy limited to a period. Each end is an age (`2h`), a UTC time or "".
@@ -420,6 +422,7 @@ class Selection:
         """Return whether ``dead`` matches the filter."""
         return (
             (not self.names or dead.name.startswith(self.names))
+            and dead.name.startswith(self.prefix)
             and self.task in ("", dead.task or "none")
             and (not self.kind or self.kind == (dead.kind or "none"))
             and self.queue in ("", dead.queue)

@@ -26,6 +26,7 @@ Json = dict[str, Any]
 TIMEOUT, _POLL, _SOLO_INTERVAL = 5.0, 0.2, 0.5
 _BUSIEST: Final = 15
 _STATUS: Final = "check clusterkit cluster status"
+NO_REPORTS: Final = "no worker node has reported to the result store in the last minute"
 _SILENT: Final = "does not answer: it is stopping or down"
 #: Pool -> what else keeps a node from answering.
 _BLOCKED: Final = {
@@ -46,10 +47,7 @@ def read(app: Celery, store: Any, prefix: str = "") -> Json:
     asked = [node for node, pool in pools.items() if pool != "solo"]
     replies: dict[str, Running] = _ask(app, RUNNING_COMMAND, asked, prefix=prefix) if asked else {}
     tasks: list[Json] = []
-    total, unknown = (
-        0,
-        [] if pools else ["no worker node has reported to the result store in the last minute"],
-    )
+    total, unknown = 0, [] if pools else [NO_REPORTS]
     for node, pool in sorted(pools.items()):
         reply = _of_solo(store, node) if pool == "solo" else replies.get(node, {})
         if "tasks" not in reply:

@@ -19,6 +19,7 @@ from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.monitor import revoking
 from clusterkit.runtime.monitor.flower import tasks
 from clusterkit.runtime.monitor.flower.access import Person
 from clusterkit.runtime.monitor.flower.jobs import Job
@@ -27,7 +28,7 @@ from clusterkit.runtime.monitor.flower.queues import QueuesPage
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.flower.stack import StackPage
 from clusterkit.runtime.monitor.history.queries import Kept
-from clusterkit.runtime.monitor.queues import pausing
+from clusterkit.runtime.monitor.queues import pausing, running
 from clusterkit.runtime.monitor.queues.dead_message import DEAD
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
@@ -87,6 +88,22 @@ def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
     assert entry.message.startswith(f"Queue {queue} is paused.")
     assert (entry.result, entry.code) == outcome
     assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
+
+
+@pytest.mark.usefixtures("store")
+def test_a_revoke_that_a_node_has_not_confirmed_is_partly_done(
+    live: LiveCluster, open_page: OpenPage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = counters.Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={})
+    counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
+    monkeypatch.setattr(running, "TIMEOUT", 0.1)
+    monkeypatch.setattr(revoking, "_EVENT_DELAY", 0)
+    tasks._asked["key"] = revoking.of_matches(["order-1"], {"queue": "io", "state": ""})
+    page = open_page(tasks.TasksPage, {"revoke": "", "all": "yes", "confirmed": "yes", "job": "key"})
+    carry_out(page)
+    entry = page.site.journal.recent()[0]
+    assert (entry.words, entry.outcome) == (("task", "revoke", "--queue", "io", "count=1"), "partly done")
+    assert "Some may still run, because worker node io@h1 does not answer" in entry.message
 
 
 def test_a_drop_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(

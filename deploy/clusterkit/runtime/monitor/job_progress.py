@@ -1,0 +1,187 @@
+"""How far a named job is, for Flower's pages and `clusterkit task search`. Times are Unix seconds.
+
+The record in the result store has a job's size, and the history has the state of each task. Reading the
+results instead would load the store on every view, and would miss tasks that ignore their results.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
+
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.history.queries import Filter
+from clusterkit.runtime.monitor.history.tasks import VIEWS
+from clusterkit.runtime.util.suggest import did_you_mean
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from redis import Redis
+
+    from clusterkit.runtime.contract.job_records import Job
+    from clusterkit.runtime.monitor.history.queries import History
+
+
+class Part(NamedTuple):
+    """The tasks of a job that are in one of `VIEWS`."""
+
+    view: str
+    colour: str = ""
+    """Of its segment in the bar. Only finished tasks have one."""
+
+
+#: "waiting" includes the delayed tasks, and the counts also have `UNSENT` and `UNRECORDED`.
+PARTS: Final = {
+    "succeeded": Part("SUCCESS", "green"),
+    "ignored": Part("IGNORED", "blue"),
+    "revoked": Part("REVOKED", "dim"),
+    "dropped": Part("DROPPED", "yellow"),
+    "failed": Part("FAILURE", "red"),
+    "running": Part("STARTED"),
+    "retrying": Part("RETRY"),
+    "received": Part("RECEIVED"),
+    "waiting": Part("WAITING"),
+    "unknown": Part("UNKNOWN"),
+}
+UNSENT, UNRECORDED = "not sent", "not in the history"
+#: The ends of a run. A revoke says nothing about the job's rate.
+_RAN: Final = (State.SUCCESS, State.FAILURE, State.IGNORED)
+#: The rate is that of the shortest of these periods, in seconds, in which enough tasks have ended.
+_PERIODS, _ENOUGH = (60, 600, 6_000, 60_000), 20
+#: The job has stalled if no task has ended for the shortest period, and for this many mean intervals.
+_STALLED: Final = 10
+#: Percent of the bar that keeps a single failure visible.
+_THINNEST: Final = 0.5
+
+
+class Progress(TypedDict):
+    """A job, and its tasks by state."""
+
+    name: str
+    task: str
+    total: int
+    finished: int
+    counts: dict[str, int]
+    """By the keys of `PARTS`, `UNSENT` and `UNRECORDED`."""
+    label: str
+    colour: str
+    is_open: bool
+    """Whether a task may still start."""
+    started: float
+    ends: float | None
+    """An estimate, while tasks end at some rate."""
+    ended: float | None
+
+
+def find(store: Redis, name: str) -> Job:
+    """Return the job called ``name``. Raise `BadInputError` if there is none, or `RedisError`."""
+    if job := job_records.read(store, name):
+        return job
+    names = [job.name for job in job_records.latest(store, 10)]
+    advice = did_you_mean(name, names, otherwise="the latest jobs are") if names else ""
+    raise BadInputError(
+        f"there is no job {name!r}", next_step=advice or "start one with submit_many(job=...)"
+    )
+
+
+def read(store: Redis, history: History, job: Job) -> Progress:
+    """Return the progress of ``job``. Raise `HistoryError` or `RedisError`."""
+    spans = history.spans(Filter(prefix=job.prefix))
+    counts = {
+        name: sum(spans[state].tasks for state in VIEWS[part.view] & spans.keys())
+        for name, part in PARTS.items()
+    }
+    if counts["failed"]:  # the two views share their state
+        counts["failed"] = history.count(Filter(prefix=job.prefix, state="FAILURE"), counts["failed"])
+        counts["dropped"] -= counts["failed"]
+    missing = max(job.total - sum(counts.values()), 0)
+    unsent, is_revoked = _unsent(store, job) if missing else (0, False)
+    unsent = min(unsent, missing)  # the sender records its confirms only now and then
+    counts |= {UNSENT: 0 if is_revoked else unsent, UNRECORDED: missing - unsent}
+    counts["revoked"] += unsent if is_revoked else 0
+    finished = min(sum(counts[name] for name, part in PARTS.items() if part.colour), job.total)
+    label, colour = _label(counts, finished)
+    return {
+        "name": job.name,
+        "task": job.task,
+        "total": job.total,
+        "finished": finished,
+        "counts": counts,
+        "label": label,
+        "colour": colour,
+        "is_open": finished < job.total,
+        "started": job.started,
+        "ends": _estimate(history, job, job.total - finished) if label == "Running" else None,
+        "ended": max((span.last for span in spans.values()), default=None) if finished == job.total else None,
+    }
+
+
+def _unsent(store: Redis, job: Job) -> tuple[int, bool]:
+    """Return the number of unconfirmed items, and whether the job was revoked before they were sent."""
+    # Imported late, because it imports Celery, which `find` does not need.
+    from clusterkit.runtime.core.store import revokes  # noqa: PLC0415
+
+    spans = [span for span in job_records.unconfirmed(store, job) if span]
+    is_revoked = bool(spans) and revokes.has(store, [job_records.task_id(job.prefix, spans[-1][-1])])
+    return sum(map(len, spans)), is_revoked
+
+
+def _label(counts: dict[str, int], finished: int) -> tuple[str, str]:
+    is_waiting = counts["waiting"] or counts["received"] or counts["retrying"]
+    if counts["running"] or (is_waiting and finished):
+        return "Running", "blue"
+    if is_waiting:
+        return "Waiting", "dim"
+    if counts[UNSENT]:
+        return "Not all sent", "yellow"
+    if counts["unknown"] or counts[UNRECORDED]:
+        return "Unknown", "dim"
+    if counts["revoked"]:
+        return "Revoked", "dim"
+    return ("Has failures", "red") if counts["failed"] or counts["dropped"] else ("Finished", "green")
+
+
+def _estimate(history: History, job: Job, remaining: int) -> float | None:
+    """Return when the ``remaining`` tasks will have ended at the recent rate, or None if there is no rate."""
+    # The counts are as old as the latest event that the recorder has read.
+    now = min(time.time(), history.coverage().until)
+    for period in _PERIODS:
+        spans = history.spans(Filter(prefix=job.prefix, since=now - period))
+        ran = [spans[state] for state in _RAN if state in spans]
+        if (count := sum(span.tasks for span in ran)) >= _ENOUGH:
+            break
+    if count <= 1:
+        return None
+    first, last = min(span.first for span in ran), max(span.last for span in ran)
+    if now - last > max(_PERIODS[0], _STALLED * (last - first) / (count - 1)):
+        return None
+    now = max(now, last)
+    ends = now + remaining * (now - first) / (count - 1)
+    return ends if ends > time.time() else None
+
+
+def share(job: Progress) -> str:
+    """Return words such as `400 of 1,000 (40 %)`. Only a finished job has 100 %."""
+    percent = 100 * job["finished"] // job["total"] if job["total"] else 100
+    return f"{job['finished']:,} of {job['total']:,} ({percent} %)"
+
+
+def sentence(job: Progress) -> str:
+    """Return the progress in words."""
+    parts = [f"{count:,} {name}" for name, count in job["counts"].items() if count]
+    end = f" It ends in about {duration(max(round(job['ends'] - time.time()), 1))}." if job["ends"] else ""
+    return f"Job {job['name']} is at {share(job)}: {', '.join(parts) or 'no items'}.{end}"
+
+
+def bar(job: Progress) -> Iterator[tuple[str, float, float]]:
+    """Yield the colour, the start and the width of each segment of the bar, in percent."""
+    start = 0.0
+    for name, part in PARTS.items():
+        if part.colour and job["total"] and (exact := 100 * job["counts"][name] / job["total"]):
+            width = max(exact, _THINNEST)
+            yield part.colour, round(min(start, 100 - width), 2), round(width, 2)
+            start += exact
