@@ -1,4 +1,4 @@
-"""A named job is watched and stopped, in Flower and with commands. No worker consumes the queue `cpu`."""
+"""A named job is watched and stopped, in Flower and with commands. Only the long test consumes `cpu`."""
 
 from __future__ import annotations
 
@@ -28,12 +28,13 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
 
-pytestmark = pytest.mark.live_services("worker-default", "worker-io", "flower")
+SERVICES = "worker-default", "worker-io", "flower"
+pytestmark = pytest.mark.live_services(*SERVICES)
 LIVE = {
     "worker_nodes": [
         {"name": "default", "queues": ["default"], "concurrency": 2, "prefetch_multiplier": 2},
         {"name": "io", "queues": ["io"], "pool": "threads", "concurrency": 2},
-        {"name": "cpu", "queues": ["cpu"]},
+        {"name": "cpu", "queues": ["cpu"], "concurrency": 2},
     ]
 }
 ECHO, FAIL, SLEEP = (f"tasks.probes.{name}" for name in ("echo", "fail", "sleep"))
@@ -156,7 +157,8 @@ def test_no_task_of_a_job_of_100_000_starts_after_its_revoke(cluster: LiveCluste
         return f"median {statistics.median(times):.0f} ms, longest {max(times):.0f} ms of {len(times)}"
 
     total = 100_000
-    job = submit_many(SLEEP, [0.05] * total, app=app, queue="default", job="large")
+    cluster.start(*SERVICES, "worker-cpu")  # unlike the node `default`, it has the default prefetch
+    job = submit_many(SLEEP, [0.05] * total, app=app, queue="cpu", job="large")
     with browser.viewer(cluster) as web, ThreadPoolExecutor() as pool, session.store(cluster.model) as store:
 
         def progress() -> dict[str, Any]:
@@ -172,7 +174,7 @@ def test_no_task_of_a_job_of_100_000_starts_after_its_revoke(cluster: LiveCluste
         during = probe_until(command.done)
         returned, done = time.monotonic(), command.result()
         stored_after = store.zscore(revokes.KEY, job.id(total - 1)) - at
-        after = probe_until(lambda: not cluster.waiting("default"))
+        after = probe_until(lambda: not cluster.waiting("cpu"))
         drained = time.monotonic()
         eventually(lambda: not stored(cluster, job)[""], what="all have ended", every=1)
         assert stored(cluster, job) == {"REVOKED": done["revoked"], "SUCCESS": total - done["revoked"]}
