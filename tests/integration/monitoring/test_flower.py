@@ -168,7 +168,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
 def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
     page.goto("/broker")
     tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
-    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Audit"]
+    assert tabs == ["Overview", "Workers", "Tasks", "Jobs", "Queues", "Schedule", "Audit"]
     assert page.url.endswith("/queues")
     assert viewer.get("broker", follow_redirects=True).url.path == "/queues"
 
