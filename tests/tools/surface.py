@@ -48,6 +48,8 @@ _HEADER: Final = """\
 _INTERNAL: Final = {
     "Completions.__init__",
     "Submission.__init__",
+    "Submission.begin",
+    "Submission.note",
     "TaskQueue.__init__",
     "CallFuture.cancel_requested",
     "CallFuture.revoke",

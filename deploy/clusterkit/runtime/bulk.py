@@ -12,14 +12,12 @@ The messages are the same as those of `apply_async`. The speed comes from sendin
 confirm, and from encoding the parts that all messages share only once.
 """
 
-# ruff: noqa: SLF001 - this module fills in a `Submission`, whose users see only the public members
-
 from __future__ import annotations
 
 import contextlib
 import copy
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -161,6 +159,17 @@ class Submission:
                 self._backend.wait_for(self.id(number))
         yield from Results(self._backend, self._prefix, self._started).collect(stored, timeout)
 
+    def note(self, number: int, outcome: Outcome) -> None:
+        """Keep an outcome that the store does not get. Internal."""
+        self._unstored[number] = outcome
+
+    def begin(self, app: Celery, job: job_records.Job, *, restart: bool) -> jobs.Progress:
+        """Start or resume ``job``, and take the task IDs of its first run. Internal."""
+        wanted = replace(job, prefix=self._prefix, has_results=not self._ignored)
+        progress = jobs.begin(app, wanted, self._backend, restart=restart)
+        self._prefix, self._started = progress.job.prefix, progress.job.started
+        return progress
+
     @property
     def _backend(self) -> Any:
         return self._result_class(self.id(0)).backend
@@ -220,7 +229,7 @@ class _Counter:
         self._submission.refused += 1
         refused = Refused(message.number, message.id, reason)
         error = RefusedError(f"task {message.id} was refused: {reason}")
-        self._submission._unstored[message.number] = Outcome(message.id, states.FAILURE, error)
+        self._submission.note(message.number, Outcome(message.id, states.FAILURE, error))
         if self._on_refused:
             self._on_refused(refused)
         elif self.first is None:
@@ -300,17 +309,10 @@ def submit_many(  # noqa: PLR0913
     if job is not None:
         # A generator may change an item after yielding it.
         items = iterable if isinstance(iterable, (list, tuple, range)) else list(map(copy.deepcopy, iterable))
-        wanted = job_records.Job(
-            job,
-            task if isinstance(task, str) else task.name,
-            submission._prefix,
-            len(items),
-            jobs.digest(app, task, options, map(split, items)),
-            time.time(),
-            has_results=not submission._ignored,
-        )
-        counter.progress = progress = jobs.begin(app, wanted, submission._backend, restart=restart)
-        submission._prefix, submission._started = progress.job.prefix, progress.job.started
+        name = task if isinstance(task, str) else task.name
+        digest = jobs.digest(app, task, options, map(split, items))
+        wanted = job_records.Job(job, name, "", len(items), digest, time.time())
+        counter.progress = submission.begin(app, wanted, restart=restart)
         iterable = items
     seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
@@ -392,7 +394,7 @@ def _send_each(
             result = send(args, dict(kwargs), task_id=submission.id(number))
             if isinstance(result, EagerResult):
                 outcome = Outcome(result.id, result.state, result.result, result.traceback)  # type: ignore[arg-type, unused-ignore]
-                submission._unstored[number] = outcome
+                submission.note(number, outcome)
             submission.sent = submission.confirmed = number + 1
     except BaseException as error:
         _attach(submission, error)
