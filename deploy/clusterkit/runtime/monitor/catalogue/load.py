@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
@@ -14,7 +15,9 @@ from clusterkit.runtime.remedies import Heals, Manual
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
+
+    from clusterkit.runtime.contract.counters import Report
 
 #: The most task names in a sentence.
 _NAMED: Final = 3
@@ -53,7 +56,7 @@ class Backlogs:
 def queue_falling_behind(facts: Facts) -> Iterator[Finding]:
     """A queue's tasks wait for over a minute, and its backlog does not shrink."""
     for name, late, details in _late_queues(facts, is_shrinking=False):
-        advice = "add slots, give that task a queue of its own, or send fewer tasks"
+        advice = "add slots, give slow tasks a queue and a node of their own, or send fewer tasks"
         remedy = Manual(advice, "docs/howto/queues.md")
         if late.stuck:
             running = facts.setup.run("task list")
@@ -74,9 +77,19 @@ def _late_queues(facts: Facts, *, is_shrinking: bool) -> Iterator[tuple[str, bac
         late = None if name in facts[Paused].queues else backlog.lateness(name, samples, reports)
         if not late or is_shrinking != (samples.trend == "shrinking" and not late.stuck):
             continue
-        tasks = ", ".join([*backlog.occupants(name, reports)][:_NAMED])
+        tasks = ", ".join(_in_slots_of(name, reports)[:_NAMED])
         delay = f"a new one would wait {duration(round(late.wait or 0))}"
         if late.stuck:
             delay = f"none has finished for {duration(late.stuck)}"
         details = f": {counted(samples.waiting, 'task waits', 'tasks wait')}, and {delay}"
         yield name, late, f"{details}. Its slots run {tasks}" if tasks else details
+
+
+def _in_slots_of(name: str, reports: Iterable[Report]) -> list[str]:
+    """Return the tasks on the nodes of the queue ``name``, the most first. They can be another queue's."""
+    nodes = [report for report in reports if name in report.queues]
+    slots = Counter[str]()
+    for queue in sorted({queue for node in nodes for queue in node.occupants}):
+        for task, count in backlog.occupants(queue, nodes).items():
+            slots[task if queue == name else f"{task} of queue {queue}"] = count
+    return [task for task, _ in slots.most_common()]

@@ -77,6 +77,11 @@ def test_names_the_queue_the_wait_and_the_task_in_the_slots() -> None:
     )
 
 
+def test_names_the_task_of_another_queue_that_fills_the_slots() -> None:
+    node = replace(NODE, queues=("io", "reports"), occupants={"reports": {"render": 2}})
+    assert judge(GROWING, node)[0].what.endswith("Its slots run render of queue reports")
+
+
 def test_a_paused_or_unserved_queue_has_another_entry() -> None:
     assert judge(GROWING, paused=("io",)) == judge(replace(GROWING, consumers=0)) == []
 
