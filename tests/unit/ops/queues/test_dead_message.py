@@ -147,6 +147,8 @@ def test_selects_failed_tasks_by_their_release_or_sender_and_everything_by_its_p
 
     found = [failed("r1"), failed("r2"), failed(""), failed("r1", sender="r2")]
     assert [*map(Selection(release="r2").matches, found)] == [False, True, False, True]
+    for periods, expected in (((), False), (during.periods, True)):
+        assert Selection(release="r2.1", periods=periods).matches(found[1]) is expected
     assert all(map(during.matches, found))
     reasons = [
         reason for reason in REASONS if during.matches(dead_letter(deaths=[DEATH | {"reason": reason}]))

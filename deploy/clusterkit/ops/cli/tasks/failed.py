@@ -388,7 +388,8 @@ def _select(
     if job:
         with session.store(cluster) as store:
             wanted = replace(wanted, prefix=job_progress.find(store, job).prefix)
-    periods = _periods(cluster, wanted.release) if source == DEAD and wanted.release else ()
+    is_by_time = wanted.release and (source == DEAD or "." in wanted.release)
+    periods = _periods(cluster, wanted.release) if is_by_time else ()
     return cluster, replace(wanted, source=source, periods=periods)
 
 

@@ -29,6 +29,7 @@ class RolloutResult:
     ``failures`` are warnings about the tasks that failed meanwhile, on either release, and about the
     receivers of start-up signals that have raised.
     ``unseen_tasks`` are those that the canary check, if it ran, did not see succeed on the new release.
+    ``names`` has the two ids with the numbers of their configurations, if a build has several.
     ``idle`` means that a local cluster had no tasks to compare, which deserves no warning.
     """
 
@@ -42,6 +43,7 @@ class RolloutResult:
     failures: tuple[str, ...] = ()
     unseen_tasks: tuple[str, ...] = ()
     idle: bool = False
+    names: tuple[str, ...] = ()
 
 
 def of_rollback(
@@ -74,8 +76,9 @@ def show(rolled: RolloutResult, console: Console) -> None:
     order = ", then ".join(" and ".join(hosts) for hosts in rolled.batches)
     if are_many(hosts := hosts_of(rolled.batches)):
         order = f"{len(hosts)} hosts in {counted(len(rolled.batches), 'batch', 'batches')}"
-    before = f" (before: {rolled.before})" if rolled.before else ""
-    released = f"[green]released[/]  {rolled.release} in {rolled.seconds:.0f} s: {order}{before}"
+    name, previous = rolled.names or (rolled.release, rolled.before)
+    before = f" (before: {previous})" if previous else ""
+    released = f"[green]released[/]  {name} in {rolled.seconds:.0f} s: {order}{before}"
     console.print(released, highlight=False, soft_wrap=True)
     retiring = {node.celery_name: node.running for node in rolled.nodes if node.retiring}
     lines = [f"{name} is finishing {counted(tasks, 'task')}" for name, tasks in retiring.items()]

@@ -109,10 +109,12 @@ class Record:
         return ("rollback", entry.id, "--code-only") if is_code_only else ("rollback", self.name_of(entry))
 
     def periods(self, release_id: str) -> tuple[tuple[datetime, datetime], ...]:
-        """Return the (start, end) of each period in which a host may have run ``release_id``."""
+        """Return the (start, end) of each period in which a host may have run that build or entry."""
         ends = [entry.ended or entry.when for entry in self._completed()]
         found = []
-        for entry in (release for release in (*self.withdrawn, *self.entries) if release.id == release_id):
+        for entry in (
+            each for each in (*self.withdrawn, *self.entries) if release_id in {each.id, each.name}
+        ):
             own_end = entry.ended if entry.withdrawn else ""
             end = own_end or next((end for end in ends if end > (entry.ended or entry.when)), _now())
             found.append((datetime.fromisoformat(entry.when), datetime.fromisoformat(end) + _AFTERMATH))

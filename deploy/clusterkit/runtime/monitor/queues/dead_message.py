@@ -442,9 +442,12 @@ class Selection:
     def _is_of_release(self, dead: DeadLetter) -> bool:
         if not (dead.failure or dead.reason in {Reason.REJECTED, Reason.DELIVERY_LIMIT}):
             return False
-        return self.release in (dead.release, dead.message.headers.get(RELEASE)) or any(
-            dead.died and start <= dead.died <= end for start, end in self.periods
-        )
+        build, _, configuration = self.release.partition(".")
+        is_of_build = build in (dead.release, dead.message.headers.get(RELEASE))
+        is_in_period = any(dead.died and start <= dead.died <= end for start, end in self.periods)
+        if configuration:  # a task records only its build
+            return is_in_period and (is_of_build or not dead.failure)
+        return is_of_build or is_in_period
 
     def check(self, found: Iterable[str]) -> None:
         """Check the ids that the user asked for (``self.names``) against ``found``, the ids in the queue.
