@@ -640,7 +640,10 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             cluster,
         )
     logs = cluster.command("cluster logs")
-    next_step = f"run the command again to resume; to see the services' logs, run `{logs}`"
+    next_step = (
+        f"run the command again to resume. If it fails again, look for the cause with"
+        f" `{cluster.command('cluster status')}` and `{logs}`"
+    )
     if any(failure.result.get("has_remedy") for failure in outcome.failures):  # a rerun would fail again
         next_step = "run the `clusterkit broker` command that the error names"
     return app_start_error(outcome, secrets) or PlaybookError(

@@ -30,7 +30,7 @@ _INTERVAL: Final = 1.0
 _CUTTABLE: Final = re.compile(r"(?:Bad file format|Unexpected end of file) .* (\w[\w.-]*\.incr\.aof)")
 #: In the name of the folder for damaged files. It is constant, because a step is known by its text.
 _STARTED: Final = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-_DATA: Final = "results, revokes and changes to the schedule"
+_DATA: Final = "results, revokes, pauses, jobs and changes to the schedule"
 
 
 def diagnose(cluster: Cluster) -> list[Step]:
