@@ -30,7 +30,13 @@ def test_names_the_step_where_a_workflow_stopped_after_a_chord(
     states: list[str], error: str, sentence: str
 ) -> None:
     body: list[Any] = [
-        {"kind": "task", "name": name, "state": state, "error": error if state == "FAILURE" else ""}
+        {
+            "kind": "task",
+            "name": name,
+            "state": state,
+            "error": error * (state == "FAILURE"),
+            "is_skipped": False,
+        }
         for name, state in zip(("total", "charge", "mail"), states, strict=False)
     ]
     body.insert(0, {"kind": "chord", "state": "SUCCESS"})

@@ -58,17 +58,19 @@ class HomePage(Page):
             "chosen": chosen,
             "queues": [*self.site.file.queues],
         }
+        events: list[summary.Release | summary.Outage | summary.Burst | timeline.Row] = []
         try:
-            values |= await asyncio.to_thread(_past, period, **chosen)
+            past = await asyncio.to_thread(_past, period, **chosen)
+            values, since, events = values | past, past["since"], [*past["events"]]
         except HistoryError as error:
             since = time.time() - summary.PERIODS[period or "day"][0]
-            values |= {"charts": None, "events": [], "since": since, "history_error": str(error)}
-        events = [*values["events"], *await asyncio.to_thread(self._events, values["since"])]
+            values |= {"charts": None, "since": since, "history_error": str(error)}
+        events += await asyncio.to_thread(self._events, since)
         return values | {"events": sorted(events, key=lambda event: event["time"], reverse=True)}
 
-    def _present(self) -> dict[str, Any]:
+    def _present(self) -> dict[str, object]:
         counts: dict[str, int | None] = {}
-        queues: list[dict[str, Any]] = []
+        queues = []
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
             overview = self.site.cached(self.site.queues)
             queues, counts["delayed"] = overview["queues"], overview["delayed"]
@@ -78,7 +80,7 @@ class HomePage(Page):
             counts["failed"] = HISTORY.count(Filter(state="FAILURE"), _MOST_COUNTED)
         return {"counts": counts, "queue_rows": queues}
 
-    def _events(self, since: float) -> list[timeline.Event]:
+    def _events(self, since: float) -> list[timeline.Row]:
         events = [*timeline.of_incidents(self.site.incidents.since(since))]
         with contextlib.suppress(RedisError):  # the banner reports it
             events += timeline.of_repairs(self.site.cached(self.site.journal.recent), since)

@@ -25,7 +25,7 @@ _REMARKS: Final = {
 _COLOURS: Final = {"Pause": "yellow", "Backlog": "yellow", "Outage": "red", "Problem": "red"}
 
 
-class Event(TypedDict):
+class Row(TypedDict):
     """An incident or a repair. Times are Unix seconds."""
 
     kind: Literal["incident", "repair"]
@@ -37,12 +37,12 @@ class Event(TypedDict):
     what: str
 
 
-def of_incidents(incidents: Iterable[tuple[Incident, bool]]) -> Iterator[Event]:
+def of_incidents(incidents: Iterable[tuple[Incident, bool]]) -> Iterator[Row]:
     """Yield the events of `Incidents.since`."""
     for incident, goes_on in incidents:
         if label := _label(incident):
             until = None if goes_on else incident.until
-            yield Event(
+            yield Row(
                 kind="incident",
                 label=label,
                 colour=_COLOURS[label],
@@ -59,13 +59,13 @@ def _label(incident: Incident) -> str:
     return "Outage" if entry and entry.area <= Area.WORKERS else "Problem"
 
 
-def of_repairs(actions: Iterable[Entry], since: float) -> Iterator[Event]:
+def of_repairs(actions: Iterable[Entry], since: float) -> Iterator[Row]:
     """Yield the repairs among ``actions`` that began after ``since``. Only Audit says who ran them."""
     for action in actions:
         if action.verb == "repair" and action.started >= since and action.outcome is not Outcome.ALREADY:
             colour = "green" if action.outcome is Outcome.DONE else "yellow"
             what = action.message or f"clusterkit repair: {action.label}"
             until = None if action.seconds is None else action.started + action.seconds
-            yield Event(
+            yield Row(
                 kind="repair", label="Repair", colour=colour, time=action.started, until=until, what=what
             )
