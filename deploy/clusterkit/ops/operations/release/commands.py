@@ -115,7 +115,7 @@ class AppDeployment(Deployment):
         if self.cluster.external:
             names = ", ".join(self.cluster.external)
             self.progress.notify(f"external nodes keep their version of the app: {names}")
-        names = (self.record.name_of(entry) if entry else "" for entry in (self.record.current, before))
+        shown = (self.record.name_of(entry) if entry else "" for entry in (self.record.current, before))
         return summary.RolloutResult(
             done.release,
             before.id if before else "",
@@ -127,7 +127,7 @@ class AppDeployment(Deployment):
             done.failures,
             done.unseen_tasks,
             done.idle,
-            tuple(names),
+            tuple(shown),
         )
 
     def _announce(self) -> None:

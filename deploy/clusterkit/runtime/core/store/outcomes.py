@@ -56,7 +56,7 @@ class Outcome(NamedTuple):
 
     def successful(self) -> bool:
         """Return whether the task returned a value."""
-        return self.state == states.SUCCESS
+        return bool(self.state == states.SUCCESS)
 
     def get(self) -> Any:
         """Return the task's value, or raise its exception."""

@@ -63,7 +63,7 @@ class HomePage(Page):
             past = await asyncio.to_thread(_past, period, **chosen)
             values, since, events = values | past, past["since"], [*past["events"]]
         except HistoryError as error:
-            since = time.time() - summary.PERIODS[period or "day"][0]
+            since = int(time.time()) - summary.PERIODS[period or "day"][0]
             values |= {"charts": None, "since": since, "history_error": str(error)}
         events += await asyncio.to_thread(self._events, since)
         return values | {"events": sorted(events, key=lambda event: event["time"], reverse=True)}
