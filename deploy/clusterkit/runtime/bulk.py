@@ -130,7 +130,7 @@ class Submission:
         """Return an iterator of `(index, outcome)` for every item, in the order in which they are found.
 
         A failed task raises nothing here: its `Outcome` has the exception. A task that the broker refused has
-        failed with `RefusedError`. Each call reads the results anew, so it sees those of retried tasks.
+        failed with `RefusedError`. Each call reads the results again, so it sees those of retried tasks.
 
         Args:
             timeout: Seconds for the whole iteration. Default: no limit.

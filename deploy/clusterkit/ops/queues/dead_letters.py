@@ -242,7 +242,7 @@ def replay(  # noqa: PLR0913 - options by name
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
     message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
-    skipped unless ``to`` is set. Revoked tasks are always skipped. ``on_task`` is told each outcome.
+    skipped unless ``to`` is set. Revoked tasks are always skipped. ``on_task`` receives each outcome.
 
     Raises:
         BadInputError: the target queue is internal or missing.
