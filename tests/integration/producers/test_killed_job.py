@@ -53,6 +53,7 @@ def kill_and_resume(
         lines = map(str.split, runs.read_text().splitlines())
         return Counter(int(number) for number, release in lines if release == str(fixed))
 
+    cluster.take(FAILED, 0)  # those of earlier tests
     outstanding: set[int] = set()
     for item in sorted(chance.sample(range(count * 3 // 4), 3)):
         assert not run("sending", item, chance.uniform(1e-5, 2e-3)).stdout
