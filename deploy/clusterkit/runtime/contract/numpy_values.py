@@ -37,7 +37,8 @@ def describe(value: Any) -> dict[str, Any]:
     numpy = sys.modules["numpy"]
     is_scalar = type(value) is value.dtype.type
     if not is_scalar and type(value) is not numpy.ndarray:
-        raise TypeError(f"a {type(value).__name__} would lose its type; convert it with numpy.asarray()")
+        how = "its method filled()" if hasattr(value, "mask") else "numpy.asarray()"
+        raise TypeError(f"a {type(value).__name__} would lose its type; convert it with {how}")
     return {
         "dtype": _type_text(value.dtype),
         "shape": None if is_scalar else list(value.shape),

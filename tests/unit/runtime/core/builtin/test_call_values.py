@@ -174,3 +174,8 @@ def test_only_bytecode_needs_the_same_python(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_worker_refuses_an_encoding_that_is_not_allowed(name: Any) -> None:
     with pytest.raises(NotCallableError):
         call_values.of_message(Celery(set_as_current=False), name)
+
+
+def test_the_advice_for_a_masked_array_does_not_drop_its_mask() -> None:
+    with pytest.raises(TypeError, match="filled"):
+        numpy_values.encode(np.ma.array([1], mask=[True]))
