@@ -1,18 +1,14 @@
 """Each entry is complete, each command has a live test, and the facts recorded there give the same remedy."""
 
-from datetime import UTC, datetime, timedelta
-
 import pytest
 
 from clusterkit.ops.config import alerts
 from clusterkit.ops.health.doctor.doctor import RULES
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Facts, Severity, diagnose
-from clusterkit.runtime.monitor.catalogue.credentials import Expiries
 from clusterkit.runtime.monitor.catalogue.model import flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
     Unreachable,
 )
-from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.remedies import Run
 from tests.support.clusters import remedies as local
 from tests.support.harness import ROOT
@@ -28,11 +24,6 @@ ELSEWHERE = {
     "store-damaged": ("integration/servers/test_damaged_store.py", "test_repair_keeps_the_damaged_files"),
 }
 RECORDED = sorted(path.stem for path in recordedfacts.FOLDER.glob("*.jsonl"))
-NOW, YEAR = datetime(2027, 1, 1, tzinfo=UTC), timedelta(days=365)
-HOSTS = ("h1", "h2", "h3")
-THREE_HOSTS = Setup(groups={"brokers": HOSTS}, broker_hosts={host: host for host in HOSTS}, queues=("cpu",))
-#: Facts written by hand, for the entries that have no recording.
-BUILT = {"certificate-untrusted": [Expiries(NOW, YEAR, None, {}, "h2")]}
 #: The names in 1.0.0rc3, on which scripts and the routes of alerts rely.
 RULE_NAMES = """
 advisories-outdated broker-near-limit child-memory-too-low chord-stuck drift erlang-unsupported
@@ -96,14 +87,14 @@ def test_each_command_is_followed_by_a_live_test():
         entry.id for entry in ENTRIES.values() if any(issubclass(kind, Run) for kind in entry.remedies)
     }
     assert commands == {*local.FAULTS, *lab.FAULTS, *ELSEWHERE}
-    assert commands - ELSEWHERE.keys() <= {*RECORDED, *BUILT}, "record the facts: tests/README.md#test-advice"
+    assert commands - ELSEWHERE.keys() <= set(RECORDED), "record the facts: tests/README.md#test-advice"
     for file, test in ELSEWHERE.values():
         assert f"def {test}" in (ROOT / "tests" / file).read_text()
 
 
-@pytest.mark.parametrize("name", sorted({*RECORDED, *BUILT}))
+@pytest.mark.parametrize("name", RECORDED)
 def test_replayed_facts_give_a_valid_command_first(name):
-    findings = diagnose(recordedfacts.read(name) if name in RECORDED else Facts(THREE_HOSTS, *BUILT[name]))
+    findings = diagnose(recordedfacts.read(name))
     assert findings[0].id == name
     assert isinstance(findings[0].remedy, Run)
     for finding in flatten(findings):
