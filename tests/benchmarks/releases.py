@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _APP: Final = """\
 from celery import Celery
 
-app = Celery()
+app = Celery(task_default_queue="default")
 
 
 @app.task
