@@ -35,12 +35,12 @@ def zeros(count: int) -> Any:
 
 
 def held(number: int) -> int:
-    """Record the run. From the fifth call on, wait until the file `released` is beside the record."""
+    """Record the run. Unless `number` is 0, wait until the file `released` is beside the record."""
     runs = Path(os.environ["RUNS"])
     with runs.open("a") as record:
         record.write(f"{number}\n")
     time.sleep(0.1)  # slow calls get a message each
     deadline = time.monotonic() + 600
-    while number >= 4 and not runs.with_name("released").exists() and time.monotonic() < deadline:
+    while number and not runs.with_name("released").exists() and time.monotonic() < deadline:
         time.sleep(0.02)
     return number

@@ -45,8 +45,9 @@ from tests.support.lab.labcluster import MEASUREMENTS
 
 pytestmark = pytest.mark.live_services()
 SLOTS = 2
-#: The calls of `computeapp.held` that start before it is released.
-STARTED = 4 + SLOTS
+#: The calls of a map of `computeapp.held` over a range from 0 that start before it is released. The first
+#: message starts first, but a node's batches can change the order of the others.
+STARTED = 1 + SLOTS
 
 
 @contextlib.contextmanager
@@ -102,11 +103,11 @@ class Held:
         (self._folder / "released").unlink(missing_ok=True)
 
     @property
-    def runs(self) -> int:
-        return len((self._folder / "runs").read_text().split())
+    def started(self) -> list[int]:
+        return [*map(int, (self._folder / "runs").read_text().split())]
 
     def wait_until_busy(self) -> None:
-        eventually(lambda: self.runs >= STARTED, what="every slot holds a call")
+        eventually(lambda: len({*self.started} - {0}) >= SLOTS, what="every slot holds a call")
         eventually(lambda: self._cluster.waiting(self._queue) > 20, what="more calls are sent")
 
     def wait_until_cancelled(self) -> None:
@@ -123,7 +124,7 @@ class Held:
         self.release()
         eventually(lambda: not self._cluster.waiting(self._queue), what="the queue is empty")
         app.send_task("clusterkit.probe", queue=self._queue, ignore_result=False).get(timeout=WAIT_TIMEOUT)
-        return self.runs
+        return len(self.started)
 
 
 @pytest.fixture
@@ -214,7 +215,7 @@ def test_break_cancels_only_its_own_map(app: Celery, executor: ClusterExecutor, 
 def test_cancel_futures_keeps_the_results_of_started_calls(
     app: Celery, executor: ClusterExecutor, held: Held, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    values = executor.map(computeapp.held, range(60), timeout=WAIT_TIMEOUT)
+    values = executor.map(computeapp.held, range(1, 60), timeout=WAIT_TIMEOUT)
     held.wait_until_busy()
     executor._work.measured("computeapp:echo", 1, 0.02)
     with monkeypatch.context() as paused:  # so that the calls share messages
@@ -223,8 +224,9 @@ def test_cancel_futures_keeps_the_results_of_started_calls(
     eventually(futures[10].running, what="calls that share a message are sent")
     executor.shutdown(wait=False, cancel_futures=True)
     assert isinstance(futures[10].exception(WAIT_TIMEOUT), CancelledError)
-    assert held.final_runs(app) == STARTED
-    assert list(itertools.islice(values, STARTED)) == list(range(STARTED))
+    assert held.final_runs(app) == SLOTS
+    kept = list(itertools.takewhile(held.started.__contains__, itertools.count(1)))
+    assert list(itertools.islice(values, len(kept))) == kept != []
     with pytest.raises(CancelledError):
         next(values)
 

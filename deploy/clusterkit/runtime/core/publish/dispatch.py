@@ -54,6 +54,8 @@ _POLL_INTERVAL: Final = 5.0
 _PROCESS_EXPIRY: Final = 60.0
 #: Seconds between attempts to reach the result store.
 _RETRY_INTERVAL: Final = 0.5
+#: Seconds for which the store may leave the subscription's PING unanswered.
+_PONG_TIMEOUT: Final = 5.0
 #: Seconds between checks whether the main thread has exited.
 _TICK: Final = 0.5
 #: Results fetched or deleted per command.
@@ -91,6 +93,7 @@ class Chunk:
         future: The call's future, if the chunk consists of a single call.
         scope: The id under which the chunk can be cancelled together with others.
         timed_as: The key under which the duration of the calls is recorded. Default: ``function``.
+        may_have_started: Whether a worker has announced the start, or the thread may have missed that.
     """
 
     function: str
@@ -105,11 +108,11 @@ class Chunk:
     scope: str = ""
     timed_as: str = ""
     sent_at: float = 0.0
-    started: bool = False
+    may_have_started: bool = False
 
     def start(self) -> None:
         """Record that a worker has started the calls."""
-        self.started = True
+        self.may_have_started = True
         if self.future is not None and not self.future.running():
             with contextlib.suppress(RuntimeError):
                 self.future.set_running_or_notify_cancel()
@@ -189,7 +192,7 @@ class Dispatcher:
         self._waker, self._wakened = socket.socketpair()
         self._waker.setblocking(False)  # noqa: FBT003 - the standard library's signature
         self._wakened.setblocking(False)  # noqa: FBT003
-        self._awake = self._is_exiting = False
+        self._awake = self._is_exiting = self._is_cancelled = False
 
     # -- called from other threads
 
@@ -230,6 +233,7 @@ class Dispatcher:
 
     def cancel_all(self) -> None:
         """Cancel the calls that no worker has started. Give up if the result store is unreachable."""
+        self._is_cancelled = True  # for a chunk that has left `_work`, and is not in `_sent` yet
         for batch in self._work.take_all():
             batch.cancel()
         self.cancel_scope(_ALL)
@@ -310,9 +314,11 @@ class Dispatcher:
                 store = self._backend.fail_fast_client
                 store.set(calls.CLAIM + scope, calls.CANCELLED, ex=self._backend.expires or None)
             self._cancelled_scopes.popleft()
-            self._receive()  # the chunks that started before the write
+            if not scopes or self._listener is None:
+                continue  # the workers answer for each chunk
+            self._catch_up()  # the chunks that started before the write
             for task_id, chunk in list(self._sent.items()):
-                if chunk.scope in scopes and not chunk.started:
+                if chunk.scope in scopes and not chunk.may_have_started:
                     self._sent.pop(task_id).cancel()
 
     def _wait(self, seconds: float) -> None:
@@ -384,9 +390,9 @@ class Dispatcher:
             return
         if chunk.claim:
             chunk.future.revoke = lambda: self._revoke(task_id)
-            if chunk.future.cancel_requested:
-                self._sent.pop(task_id).cancel()
-                return
+        if self._is_cancelled or (chunk.claim and chunk.future.cancel_requested):
+            self._sent.pop(task_id).cancel()
+            return
         self._pipeline.declare(maker.declare)
         self._pipeline.send(message)
         if self._work.idle:
@@ -435,21 +441,34 @@ class Dispatcher:
         if self._listener is not None or time.monotonic() < self._listen_at:
             return
         store: Any = self._backend.fail_fast_client
-        listener = store.pubsub(ignore_subscribe_messages=True)
+        for chunk in self._sent.values():
+            chunk.may_have_started = True
+        self._listener = store.pubsub()
         try:
-            listener.subscribe(self._channel)
-            listener.get_message(timeout=_RETRY_INTERVAL)
+            self._listener.subscribe(self._channel)
+            self._catch_up()
         except _STORE_ERRORS as error:
             self._lose(error)
         else:
-            self._listener = listener
             self._poll()  # results published before the subscription
 
     def _receive(self) -> None:
         while self._listener is not None and self._listener.connection.can_read(timeout=0):
-            message = self._listener.get_message(timeout=0)
-            if message is not None:
-                self._take(message["data"])
+            self._read(0)
+
+    def _catch_up(self) -> None:
+        """Receive all that was published so far. The reply to a command can overtake those messages."""
+        self._listener.ping()
+        while (kind := self._read(_PONG_TIMEOUT)) != "pong":
+            if not kind:
+                raise redis.exceptions.TimeoutError(f"no reply to PING for {_PONG_TIMEOUT:g} s")
+
+    def _read(self, seconds: float) -> str:
+        """Handle the subscription's next message and return its type, or "" if none arrives in time."""
+        message = self._listener.get_message(timeout=seconds) or {"type": ""}
+        if message["type"] == "message":
+            self._take(message["data"])
+        return str(message["type"])
 
     def _poll(self) -> None:
         self._polled_at = now = time.monotonic()

@@ -393,7 +393,7 @@ class Backend(EncodingBackend):
         """Atomically decide whether a task starts or is cancelled: the first caller to set ``key`` wins.
 
         ``claimed_as`` is the value to set, which means "started" or "cancelled". Return whether the Redis key
-        now has that value. If ``channel`` is not empty, also publish the state STARTED for ``task_id`` on it.
+        now has that value. If so, also publish the state STARTED for ``task_id`` on a non-empty ``channel``.
         """
         return bool(self.ensure(self._claim, (key, claimed_as, task_id, channel)))
 
@@ -401,6 +401,7 @@ class Backend(EncodingBackend):
         with self.client.pipeline(transaction=False) as pipe:
             pipe.set(key, claimed_as, nx=True, ex=self.expires or None)
             pipe.get(key)
-            if channel:
-                pipe.publish(channel, f'{{"status": "STARTED", "task_id": "{task_id}"}}')
-            return bool(pipe.execute()[1] == claimed_as)
+            is_won = bool(pipe.execute()[1] == claimed_as)
+        if is_won and channel:
+            self.client.publish(channel, f'{{"status": "STARTED", "task_id": "{task_id}"}}')
+        return is_won

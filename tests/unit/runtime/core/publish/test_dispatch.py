@@ -228,22 +228,58 @@ def test_cancelling_stops_at_the_first_error_of_the_store(dispatcher: Dispatcher
     assert len(keys_claimed) == 1
 
 
-def test_a_scope_is_cancelled_once_the_store_is_back(dispatcher: Dispatcher) -> None:
-    settled: dict[str, Settled] = {"waiting": [], "started": [], "other": []}
-    for name, outcomes in settled.items():
-        dispatcher._sent[name] = chunk([[1]], outcomes)
-        dispatcher._sent[name].scope = "another map" if name == "other" else "map"
-    dispatcher._take(b'{"status": "STARTED", "task_id": "started"}')
-    store = dispatcher._app.backend
-    store.expires, store.fail_fast_client.set = 60, Mock(side_effect=[redis.exceptions.ConnectionError, True])
+def subscription(*started: str) -> Mock:
+    """Return a subscription on which the announcements of ``started`` are still on their way."""
+    announced = [
+        {"type": "message", "data": json.dumps({"status": "STARTED", "task_id": n})} for n in started
+    ]
+    listener = Mock(**{"connection.can_read.return_value": False})
+    listener.get_message.side_effect = [*announced, {"type": "pong"}, {"type": "pong"}]
+    return listener
+
+
+def in_scopes(dispatcher: Dispatcher, **scopes: str) -> dict[str, Settled]:
+    settled: dict[str, Settled] = {name: [] for name in scopes}
+    for name, scope in scopes.items():
+        dispatcher._sent[name] = chunk([[1]], settled[name])
+        dispatcher._sent[name].scope = scope
+    dispatcher._backend.expires, dispatcher._backend.fail_fast_client.set = 60, Mock()
+    return settled
+
+
+def test_a_start_that_is_announced_after_the_stores_reply_is_not_cancelled(dispatcher: Dispatcher) -> None:
+    settled = in_scopes(dispatcher, waiting="map", started="map", other="another map")
+    dispatcher._listener = subscription("started")
     dispatcher.cancel_scope("map")
-    dispatcher._round()
-    assert len(dispatcher._sent) == 3
-    dispatcher._listen_at = time.monotonic() + 3_600
-    dispatcher._round()
+    dispatcher._cancel_scopes()
     assert list(dispatcher._sent) == ["started", "other"]
     assert isinstance(settled["waiting"][0][1][0], CancelledError)
-    store.fail_fast_client.set.assert_called_with("celery-taskset-meta-claim-map", b"cancelled", ex=60)
+
+
+@pytest.mark.parametrize("is_subscribed", [True, False])
+def test_after_an_outage_a_scope_is_cancelled_but_only_workers_know_what_has_started(
+    dispatcher: Dispatcher, is_subscribed: bool
+) -> None:
+    settled = in_scopes(dispatcher, started="map")
+    store = dispatcher._backend.fail_fast_client
+    store.set.side_effect, store.pubsub = [redis.exceptions.ConnectionError, True], subscription
+    dispatcher.cancel_scope("map")
+    dispatcher._round()
+    dispatcher._listen_at = 0 if is_subscribed else time.monotonic() + 3_600
+    dispatcher._listen()
+    dispatcher._cancel_scopes()
+    assert store.set.call_args_list == [(("celery-taskset-meta-claim-map", b"cancelled"), {"ex": 60})] * 2
+    dispatcher._take(outcome("started", [1]))
+    assert settled["started"] == [([1], {})]
+
+
+def test_cancelling_all_includes_the_call_that_the_thread_is_about_to_send(dispatcher: Dispatcher) -> None:
+    call = single_call()
+    dispatcher._pipeline = pipeline = Mock()
+    dispatcher.cancel_all()
+    dispatcher._dispatch(call)
+    pipeline.send.assert_not_called()
+    assert call.future.cancelled()
 
 
 def test_a_caller_that_sent_json_unpickles_no_result(dispatcher: Dispatcher) -> None:
