@@ -208,7 +208,7 @@ def test_code_that_follows_the_write_finds_the_result(nodes: Nodes) -> None:
 @pytest.mark.gate
 def test_a_member_that_turns_out_to_be_the_last_sends_the_body_as_its_own_run_would(nodes: Nodes) -> None:
     body = nodes.send_chord(60, priority=7)
-    node = nodes.start_held(prefetch=60, MEMBERS="1")
+    node = nodes.start_held(prefetch=60, MEMBERS="1", HEAD_START="3600")
     eventually(lambda: len(nodes.counts()) == 60, what="all members have run")
     assert body in nodes.unstored()
     nodes.go()

@@ -21,7 +21,7 @@ from clusterkit.runtime.compat import versions
 from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
-from clusterkit.runtime.core.store import chord_state, task_context
+from clusterkit.runtime.core.store import chord_state, chords, offers, task_context
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.worker import reconciler
@@ -72,6 +72,14 @@ class Chord:
         request = Context(headers, id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
         (backend_class or type(self.backend)).on_chord_part_return(self.backend, request, "SUCCESS", index)
 
+    def hand_over(self, index: int) -> offers.Write:
+        """Count a task as the main process of a prefork node does."""
+        request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=dict(self.body))
+        member = chords._packed(request, self.backend.encode([1, request.id, "SUCCESS", index]), uuid())
+        write = offers.Write(self.backend.get_key_for_task(request.id), b"{}", 0, [], member)
+        assert self.backend.store_handed_over(write)
+        return write
+
     def reconcile(self, activity: Activity = Activity.QUIET) -> None:
         reconciler.reconcile(self.backend, lambda: activity)
 
@@ -105,6 +113,35 @@ def test_an_interrupted_send_calls_no_error_callback_and_outlasts_the_results(ch
     assert chord.admin.ttl(chord.backend.get_key_for_group(chord.id, ".j")) > chord.backend.expires
     chord.reconcile_later()
     assert chord.ended == [[0, 1]]
+
+
+@pytest.mark.parametrize("finisher", ["its pool", "another node"])
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_chord_that_a_main_process_completes_ends_once_and_as_if_its_last_task_had(
+    chord: Chord, finisher: str, monkeypatch: pytest.MonkeyPatch, *, is_refused: bool
+) -> None:
+    monkeypatch.setattr(chords, "_HEAD_START", 3_600)
+    chord.errors = [ValueError("refused")] if is_refused else []
+    whole, request, _ = chord.backend.member_of(chord.hand_over(1))
+    chord.reconcile()
+    assert chord.ended == []
+    if finisher == "another node":
+        chord.admin.delete(chord_records.key(chord.id) + ":asked")  # the head start is over
+        chord.reconcile()
+        assert chord.ended
+    with task_context.acting_for(chord.app, request):
+        chord.backend.finish_chord(whole, request, is_late=True)
+    assert chord.ended == (["Callback error: ValueError('refused')"] if is_refused else [[0, 1]])
+
+
+def test_a_released_claim_lets_only_the_next_one_call_error_callbacks(chord: Chord) -> None:
+    chord.errors = [OperationalError("no confirm"), ValueError("refused")]
+    whole, request, _ = chord.backend.member_of(chord.hand_over(1))
+    with task_context.acting_for(chord.app, request):
+        chord.backend.finish_chord(whole, request, is_late=True)
+    chord.admin.delete(chord_records.key(chord.id) + ":asked")
+    chord.reconcile_later()
+    assert (chord.errors, chord.ended) == ([], [])
 
 
 def test_only_an_overdue_or_expired_chord_is_a_problem(chord: Chord) -> None:

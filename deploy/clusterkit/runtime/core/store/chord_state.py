@@ -5,9 +5,9 @@ once its body or its error callbacks are sent. The outcomes of a due chord never
 their meaning, because nodes of two versions share a chord during a release.
 
 An error that is not among the outcomes, such as a refused body, is recorded before the error callbacks run.
-Only the first claim may record one: a later process cannot know whether the body was sent. A claim lasts
-while its process lives. With a fixed lifetime, the reconciler would send the body again for as long as the
-broker blocks the first publish.
+Only the first claim may record one: a later process cannot know whether the body was sent. A claim that is
+released does not count. A claim lasts while its process lives. With a fixed lifetime, the reconciler would
+send the body again for as long as the broker blocks the first publish.
 
 A chord has no record until a header task has finished, and none at all in an app's own backend.
 """
@@ -52,6 +52,10 @@ local function fail(reason)
   redis.call('SET', failure, reason, 'EX', {KEPT})
   redis.call('DEL', size)
 end
+local function take(is_first)
+  is_first = redis.call('DEL', record .. ':released') == 1 or is_first
+  redis.call('SET', claim, is_first and token or token .. '+', 'EX', {CLAIM_EXPIRES})
+end
 local function forget()
   redis.call('ZREM', index, group)
   redis.call('DEL', record)
@@ -89,7 +93,7 @@ if left > 1 or missing() > 0 then
 end
 if expires ~= '0' then keep(math.max(expires, {KEPT})) end
 redis.call('ZADD', index, 'LT', now(), group)
-if not holder then redis.call('SET', claim, is_new and token or token .. '+', 'EX', {CLAIM_EXPIRES}) end
+if not holder then take(is_new) end
 return (not holder or holder == token or holder == token .. '+') and {CLAIMED} or {COUNTED}
 """
 COUNT_DIGEST: Final = hashlib.sha1(COUNT.encode(), usedforsecurity=False).hexdigest().encode()
@@ -107,16 +111,19 @@ if is_ordered then
   if redis.call('ZREM', outcomes, earlier) == 1 then redis.call('ZADD', outcomes, score, later) end
 elseif redis.call('LREM', outcomes, 1, earlier) == 1 then redis.call('RPUSH', outcomes, later) end
 """
-#: Extends a claim, or takes it again if it has expired.
+#: Extends a claim, or takes it again if it has expired or was released.
 RENEW: Final = f"""{_SHARED}
 local holder = redis.call('GET', claim)
 if holder == token or holder == token .. '+' then expire({CLAIM_EXPIRES}, claim)
-elseif not holder and missing() <= 0 then redis.call('SET', claim, token .. '+', 'EX', {CLAIM_EXPIRES}) end
+elseif not holder and missing() <= 0 then take(false) end
 """
-#: Gives up a claim under which nothing was sent.
+#: Gives up a claim under which nothing was sent. The reconciler waits for ARGV[4] seconds, if given.
 RELEASE: Final = f"""{_SHARED}
 local holder = redis.call('GET', claim)
-if holder == token or holder == token .. '+' then redis.call('DEL', claim) end
+if holder ~= token and holder ~= token .. '+' then return end
+redis.call('DEL', claim)
+if holder == token then redis.call('SET', record .. ':released', '', 'EX', {KEPT}) end
+if ARGV[4] then redis.call('SET', record .. ':asked', '', 'EX', ARGV[4]) end
 """
 #: Records an error and returns 1, unless another process has claimed the chord and may have sent the body.
 FAIL: Final = f"""{_SHARED}

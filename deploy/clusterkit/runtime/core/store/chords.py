@@ -43,6 +43,8 @@ logger = get_logger("celery.backends.redis")
 INTERRUPTIONS: Final = (SoftTimeLimitExceeded, OperationalError, RedisError)
 #: The field of a request that is counted already, and only claims its chord.
 _RECOUNT: Final = "clusterkit_recount"
+#: Seconds in which a node's pool can finish a chord that its main process has completed, before any other.
+_HEAD_START: Final = 2
 _NO_HEADERS: Final = (
     "a node of an earlier version was lost, and has not recorded the headers that the body needs;"
     " send the chord again"
@@ -150,13 +152,19 @@ class ChordBackend(ReplicatedBackend):
                     self.set(key, value)
 
     def store_handed_over(self, write: offers.Write) -> bool:
-        """Store one success that a pool process has handed over. Return whether to finish its chord."""
+        """Store one success that a pool process has handed over. Return whether to finish its chord.
+
+        The chord stays unclaimed, because this node may stop or stay busy before it has finished it.
+        """
         if not write.member:
             self.write_and_publish(write.key, write.value, write.expires)
             return False
         whole, request, outcome = self.member_of(write)
         with task_context.acting_for(self.app, request):
-            return self._count(whole, request, states.SUCCESS, outcome, (write.key, write.value))
+            is_due = self._count(whole, request, states.SUCCESS, outcome, (write.key, write.value))
+        if is_due:
+            whole.run(chord_state.RELEASE, _HEAD_START)
+        return is_due
 
     def member_of(self, write: offers.Write) -> tuple[ChordState, Context, Any]:
         """Return the chord, the request and the encoded outcome of the header task that made ``write``."""
@@ -181,7 +189,7 @@ class ChordBackend(ReplicatedBackend):
                 self.finish_chord(whole, request)
 
     def finish_chord(self, whole: ChordState, request: Any, *, is_late: bool = False) -> None:
-        """Send the body of the claimed chord of ``request``, or fail it. If ``is_late``, renew the claim."""
+        """Send the body of the due chord of ``request``, or fail it. If ``is_late``, claim it first."""
         try:
             if is_late:
                 whole.run(chord_state.RENEW)
