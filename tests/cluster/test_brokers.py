@@ -68,7 +68,7 @@ def test_refuses_broker_restart_while_another_broker_is_down_or_in_alarm(cluster
         refused = cluster.make("broker-restart", "TIMEOUT=1", code=5)
     finally:
         cluster.on("h2", "systemctl start clusterkit-rabbitmq")
-    assert re.search(r"rabbit-\S+@h2\S+ is not running \(clusterkit cluster up", refused.stderr)
+    assert re.search(r"rabbit-\S+@h2\S+ is not running \(clusterkit up", refused.stderr)
     cluster.healthy()
     after = cluster.broker_pids()
     assert {host for host in before if before[host] != after[host]} == {"h2"}

@@ -316,7 +316,7 @@ def test_up_skips_a_dead_host_and_a_rollback_catches_it_up(cluster: LabCluster, 
     labapp.new_version(cluster, "without-h4")
     try:
         with cluster.stopped("h4"):
-            assert "cluster up --skip-unreachable" in cluster.make("cluster-up", code=4).stderr
+            assert "clusterkit up --skip-unreachable" in cluster.make("cluster-up", code=4).stderr
             cluster.make("cluster-up", "SKIP_UNREACHABLE=yes")
             assert "skipping the unreachable hosts h4" in cluster.make("cluster-plan").stderr
     finally:

@@ -186,9 +186,7 @@ def find_file(cluster: str) -> Path:
             return path
     advice = f"set {CONFIG_VARIABLE} to a producer's cluster file"
     if IN_CHECKOUT:
-        advice = (
-            f"clusterkit cluster up --cluster {cluster}, choose another cluster with --cluster, or {advice}"
-        )
+        advice = f"clusterkit up --cluster {cluster}, choose another cluster with --cluster, or {advice}"
     raise NoClusterError(
         f"there is no running cluster {cluster!r} here: {STATE_DIRECTORY}/{Path(cluster).name}/client.json"
         " was not found in the working directory, the script's directory or their parents",
@@ -298,7 +296,7 @@ def _unreachable_advice(file: ClusterFile, host: str, port: int) -> str:
             f" admits (docs/howto/producers.md), or use {_command('submit', file)}"
         )
     option = f"--cluster {file.cluster}"
-    return f"clusterkit cluster status {option}; clusterkit cluster up {option} starts stopped services"
+    return f"clusterkit status {option}; clusterkit up {option} starts stopped services"
 
 
 def _command(words: str, file: ClusterFile | None) -> str:
@@ -413,7 +411,7 @@ def wait(
         # The class alone is not enough: a task can raise a Redis error or a timeout of its own.
         if _is_stored_error(result, error):
             task = "" if isinstance(result, GroupResult) else f" --task {result.id}"
-            logs = _command(f"cluster logs{task}", file)
+            logs = _command(f"logs{task}", file)
             raise TaskFailedError(
                 f"task {result.id} failed: {type(error).__name__}: {error}",
                 next_step=f"{logs} shows the traceback, and so does Flower",
@@ -425,7 +423,7 @@ def wait(
         if isinstance(error, redis.exceptions.RedisError) and not isinstance(error, ClusterkitError):
             raise ClusterUnreachableError(
                 f"lost the connection to the result store: {error}",
-                next_step=f"{_command('cluster status', file)}; then {later}",
+                next_step=f"{_command('status', file)}; then {later}",
             ) from error
         raise
 

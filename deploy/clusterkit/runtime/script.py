@@ -146,11 +146,9 @@ def _exit_code(main: Callable[[], int | None], report: Callable[[ClusterkitError
     except ClusterkitError as error:
         return report(error)
     except ChannelError as error:
-        return report(
-            RefusedError(f"the broker refused a message: {error}", next_step="clusterkit cluster status")
-        )
+        return report(RefusedError(f"the broker refused a message: {error}", next_step="clusterkit status"))
     except (OperationalError, redis.exceptions.RedisError) as error:
-        return report(ClusterUnreachableError(str(error), next_step="clusterkit cluster status"))
+        return report(ClusterUnreachableError(str(error), next_step="clusterkit status"))
     except KeyboardInterrupt:
         message = "interrupted; the tasks that were already sent still run"
         return report(InterruptedByUserError(message, next_step="running it again sends those tasks again"))

@@ -176,7 +176,7 @@ def test_hints_name_commands_and_files_that_exist(tool: Path, tmp_path: Path) ->
     shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
     (tmp_path / "tasks").mkdir()
     hint = run(command, "submit", "--list", cwd=tmp_path, code=13)
-    assert "clusterkit cluster up" in hint
+    assert "clusterkit up" in hint
     assert "on the control machine" not in hint
     hint = run(command, "compose", "up", cwd=tmp_path, code=13)
     assert "see docs/howto/compose.md\ndocs:  " in hint

@@ -73,7 +73,7 @@ def test_drill_is_refused_until_drills_enabled_is_deployed(cluster: LocalCluster
         refused = cluster.make("drill", "DRILL=worker-killed", code=4)
     finally:
         cluster_files.write(deployed, path)
-    assert "clusterkit cluster up" in refused.stderr
+    assert "clusterkit up" in refused.stderr
 
 
 @pytest.mark.long

@@ -441,7 +441,7 @@ def test_a_failure_is_dead_lettered_and_logged_before_the_queue_is_declared(
         app.send_task("promises.app.echo", queue="solo").get(timeout=WAIT_TIMEOUT)
         assert (runs(store, result), len(wait_for(cluster, gate, 1, DEAD))) == (1, 1)
         cluster.make("failed-drop", "DEAD=1", f"TASK={TASK}", "YES=1")
-        assert "clusterkit cluster up" in cluster.make("failed-list", code=2).stderr
+        assert "clusterkit up" in cluster.make("failed-list", code=2).stderr
     finally:
         broker = session.administrator(cluster.model)
         declared = topology.declared(cluster.model, broker.vhost)

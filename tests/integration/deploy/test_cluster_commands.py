@@ -246,7 +246,7 @@ def test_logs_show_one_service_or_all(cluster: LocalCluster) -> None:
 
 def test_logs_show_the_history_of_a_task(cluster: LocalCluster) -> None:
     failed = cluster.run_client("submit.py", "tasks.compute.fibonacci", "[-3]", "--wait")
-    command = re.search(r"clusterkit cluster logs --task (\S+)", failed.stderr)
+    command = re.search(r"clusterkit logs --task (\S+)", failed.stderr)
     assert command, failed.stderr
     shown = cluster.make("cluster-logs", f"TASK={command[1]}").stdout
     assert re.search(r"received, \d+\.\d+ s after gen\d+@\S+ sent it to ", shown)

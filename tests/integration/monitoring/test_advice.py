@@ -1,4 +1,4 @@
-"""The commands that `clusterkit cluster status` suggests fix the problems that it reports."""
+"""The commands that `clusterkit status` suggests fix the problems that it reports."""
 
 from __future__ import annotations
 
@@ -45,9 +45,7 @@ def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalClus
     cluster.administrator().remove_policy("io")
     problems = cluster.status()["problems"]
     for what in ("service scheduler on localhost: stopped", f"exchange {EXCHANGE}", "policy io"):
-        assert [problem for problem in problems if what in problem and "clusterkit cluster up" in problem], (
-            what
-        )
+        assert [problem for problem in problems if what in problem and "clusterkit up" in problem], what
     cluster.apply_advice("is not declared")
     cluster.apply_advice(NO_REVOKES)
     cluster.healthy()

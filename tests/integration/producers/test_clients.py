@@ -100,7 +100,7 @@ def test_reports_an_unknown_cluster(cluster: LocalCluster) -> None:
         check=False,
     )
     assert done.returncode == 13
-    assert "clusterkit cluster up --cluster nowhere" in done.stderr
+    assert "clusterkit up --cluster nowhere" in done.stderr
 
 
 @pytest.mark.gate

@@ -45,7 +45,7 @@ EXPECTED_OUTPUT = """\
 [2, 3]
 [4, 5]
 producer 'web' may not send to queue 'nowhere'. Queues: default, cpu, io; to create the queue, add it to \
-`queues` (and to those of producer 'web', if it lists any) in the inventory, then run clusterkit cluster up \
+`queues` (and to those of producer 'web', if it lists any) in the inventory, then run clusterkit up \
 (an operator runs clusterkit on the control machine)
 """
 

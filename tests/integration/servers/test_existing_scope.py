@@ -251,7 +251,7 @@ def test_a_deployed_cluster_does_not_leave_its_data_behind(site: Site) -> None:
     assert store.get(OWNER) == marker
     assert "no longer has the result_url" in site.refusal(site.cluster("shop"))
     cluster = site.cluster("shop", **site.store.settings(4))
-    assert "cluster up --force" in site.refusal(cluster)
+    assert "clusterkit up --force" in site.refusal(cluster)
     up(cluster, force=True)
 
     site.store.admin(4).mset({OWNER: json.dumps({"id": "another"}), "clusterkit:revoked": ""})

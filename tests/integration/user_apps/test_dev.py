@@ -107,10 +107,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
             service["pid"] for service in cluster.healthy()["services"] if "worker-" in service["name"]
         ]
 
-    assert (
-        "the deployed release is running again, without your edits; `clusterkit cluster up"
-        in output.read_text()
-    )
+    assert "the deployed release is running again, without your edits; `clusterkit up" in output.read_text()
     assert [pid for pid in children if psutil.pid_exists(pid)] == []
     assert not any("clusterkit dev" in remark for remark in cluster.healthy()["remarks"])
     assert app.send_task(PROBE).get(timeout=WAIT_TIMEOUT)["release"] == release

@@ -63,7 +63,7 @@ def test_a_script_without_a_route_is_not_sent_to_the_status(server: str, fault: 
         with pytest.raises(ClusterUnreachableError) as caught:
             connect(file, 0.1)
     assert (f"no route to {address}" in caught.value.next_step) == (fault == "no route")
-    assert ("cluster status" in caught.value.next_step) == (fault != "no route")
+    assert ("clusterkit status" in caught.value.next_step) == (fault != "no route")
 
 
 @pytest.mark.parametrize(("options", "ignored"), [({}, False), ({"ignore_result": True}, True)])

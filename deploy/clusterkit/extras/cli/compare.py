@@ -78,7 +78,7 @@ def compare(
         raise ComparisonError(
             f"{len(comparison.problems)} run(s) failed or returned different results than the plain loop:",
             comparison.problems,
-            next_step=f"see {directory / report.PAGE} and clusterkit cluster logs --cluster {cluster}",
+            next_step=f"see {directory / report.PAGE} and clusterkit logs --cluster {cluster}",
         )
 
 

@@ -156,7 +156,7 @@ def _take_over(move: ClusterImport, *, as_json: bool) -> None:
     steps = [f"only {new.name} runs the schedule now; switch the producers, then omit --schedule-only"]
     if not move.schedule_only:
         import_cluster.stop(old, stderr)
-        steps = [new.command("cluster status"), f"{old.name} is empty: {old.command('cluster destroy')}"]
+        steps = [new.command("status"), f"{old.name} is empty: {old.command('cluster destroy')}"]
     for step in () if as_json else steps:
         print_line(f"next      {step}")
 

@@ -158,7 +158,7 @@ def _show_up(lab: str, done: labs.Up) -> None:
             f"{host} exceeds the requested number of hosts. To delete it:"
             f" clusterkit lab destroy --lab {lab} --host {host}"
         )
-    print_line(f"next: clusterkit cluster up --cluster {lab}   (inventory: deploy/clusters/{lab})")
+    print_line(f"next: clusterkit up --cluster {lab}   (inventory: deploy/clusters/{lab})")
 
 
 def _table(hosts: list[labs.HostStatus]) -> Table:

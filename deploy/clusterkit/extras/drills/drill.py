@@ -223,8 +223,8 @@ def _must_be_healthy(cluster: Cluster, report: Callable[[str], None]) -> None:
     if problems := _wait_for_health(cluster, report):
         raise ClusterUnhealthyError(
             f"cannot start the drill, because cluster {cluster.name!r} is unhealthy: {problems[0]}",
-            next_step=f"run {cluster.command('cluster up')} if services are stopped; otherwise find the cause"
-            f" with {cluster.command('cluster logs')}",
+            next_step=f"run {cluster.command('up')} if services are stopped; otherwise find the cause"
+            f" with {cluster.command('logs')}",
         )
 
 

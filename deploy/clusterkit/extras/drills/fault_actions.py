@@ -144,7 +144,7 @@ def rolling_release(context: FaultContext) -> Iterator[None]:
     if current is None:
         raise NoClusterError(
             f"cannot run the drill: the app is not deployed on cluster {context.cluster.name!r}",
-            next_step=context.cluster.command("cluster up"),
+            next_step=context.cluster.command("up"),
         )
     twin = release.twin(context.cluster, current.id)
     context.mark_start()
@@ -175,7 +175,7 @@ def scale_down(context: FaultContext) -> Iterator[None]:
             if not all(worker.done for worker in workers):
                 raise DeployError(
                     f"worker node {node.name} did not scale to {size} processes; actual counts: {sizes}",
-                    next_step=f"check the node's log with {context.cluster.command('cluster logs')}",
+                    next_step=f"check the node's log with {context.cluster.command('logs')}",
                 )
         yield
     finally:
@@ -258,7 +258,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
             raise DeployError(
                 f"RabbitMQ did not recover within {_BROKER_BACK} s after the drill freed the disk of {host}:"
                 " a node is still down, unreachable or in a disk alarm",
-                next_step=context.cluster.command("cluster logs"),
+                next_step=context.cluster.command("logs"),
             )
         time.sleep(1)
     # Restart even if no replica is down: a replica with a corrupt log fails only at its next start.
@@ -293,8 +293,7 @@ def scheduler_host(context: FaultContext) -> Iterator[None]:
             raise DeployError(
                 "the drill cannot find the active beat scheduler: none has logged that it holds"
                 " the RedBeat lock",
-                next_step="check that a scheduler is running with"
-                f" {context.cluster.command('cluster status')}",
+                next_step=f"check that a scheduler is running with {context.cluster.command('status')}",
             )
         time.sleep(5)  # a baseline before the fault
         with _host_away(context, max(times, key=lambda host: times[host]), politely=True):

@@ -75,7 +75,7 @@ class Hosts:
         if outcome.failures:
             raise DeployError(
                 "a drill script failed:\n" + "\n".join(map(str, outcome.failures)),
-                next_step=self._cluster.command("cluster status"),
+                next_step=self._cluster.command("status"),
             )
         lines = {
             host: result["stdout"].splitlines()

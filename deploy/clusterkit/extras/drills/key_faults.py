@@ -89,7 +89,7 @@ def unique(context: FaultContext) -> Iterator[None]:
         raise DeployError(
             f"the drill failed: {len(wrong)} calls of a deduplicated (`unique`) task got no result, or the"
             " stale result of a run that started before the call",
-            next_step=f"run {context.cluster.command('cluster logs')} and look for {wrong[0]},"
+            next_step=f"run {context.cluster.command('logs')} and look for {wrong[0]},"
             " the task id of the first such call",
         )
     yield

@@ -40,8 +40,7 @@ def paused(context: FaultContext) -> Iterator[None]:
         if started := len(store.executions()) - before:
             raise ClusterUnhealthyError(
                 f"the drill failed: {started} tasks started while all queues were paused",
-                next_step=f"run {cluster.command('cluster logs')} to see which worker nodes ignored the"
-                " pause",
+                next_step=f"run {cluster.command('logs')} to see which worker nodes ignored the pause",
             )
         context.log("no task started during the pause; resuming all queues")
 

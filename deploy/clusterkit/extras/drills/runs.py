@@ -82,7 +82,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     if not ClusterFile.load(cluster.operator_file).drills:
         raise PreflightError(
             f"cannot run drills on cluster {cluster.name!r} yet: `drills: true` is set, but not deployed",
-            next_step=cluster.command("cluster up"),
+            next_step=cluster.command("up"),
         )
     started = time.time()
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))

@@ -71,7 +71,7 @@ class ClusterImport:
             BadInputError: both clusters use the same result store.
             ClusterUnreachableError: a broker or result store is not responding.
         """
-        old, new, status = self.old, self.new, self.new.command("cluster status")
+        old, new, status = self.old, self.new, self.new.command("status")
         if Servers(old, secrets.of(old)).shared_login:  # its producers cannot be disconnected
             old.require_own("brokers", "without an administrator's login, cluster import --from")
         if _stores(old) & _stores(new):
@@ -120,9 +120,7 @@ class ClusterImport:
                 report.waiting[name] = queue.messages
         report.missing_queues = {*self.old.queues, *report.waiting} - {*self.new.queues, DEAD_LETTERS, FAILED}
         if names := ", ".join(sorted(report.missing_queues)):
-            report.problems.append(
-                f"it lacks queues: {names}; add them and run {self.new.command('cluster up')}"
-            )
+            report.problems.append(f"it lacks queues: {names}; add them and run {self.new.command('up')}")
 
     def steps(self) -> str:
         """Describe the steps of `run` for the confirmation prompt."""
@@ -187,7 +185,7 @@ def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Ite
         return
     target = session.monitor(new).queues().get(FAILED)
     if target is None:
-        yield f"it lacks the queue {FAILED} for the failed tasks; run {new.command('cluster up')}"
+        yield f"it lacks the queue {FAILED} for the failed tasks; run {new.command('up')}"
         return
     total = source.messages + target.messages
     if 0 < (limit := capacity(target.settings, total, source.size + target.size)) < total:
@@ -253,7 +251,7 @@ def _both_stores(old: Cluster, new: Cluster, *, decode: bool = False) -> Iterato
 
 
 def _status_advice(old: Cluster, new: Cluster) -> str:
-    return f"check both clusters with {old.command('cluster status')} and {new.command('cluster status')}"
+    return f"check both clusters with {old.command('status')} and {new.command('status')}"
 
 
 def stop(old: Cluster, console: Console) -> None:

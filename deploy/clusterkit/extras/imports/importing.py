@@ -145,7 +145,7 @@ def opened(cluster: Cluster, request: Request) -> Iterator[Import]:
         except redis.exceptions.RedisError as error:
             raise ClusterUnreachableError(
                 f"a request to the cluster's result store failed: {error}",
-                next_step=f"check {cluster.command('cluster status')}, then run the same command to resume",
+                next_step=f"check {cluster.command('status')}, then run the same command to resume",
             ) from error
 
 
@@ -388,7 +388,7 @@ class Import:
         if report.missing_queues:
             yield (
                 f"the cluster lacks queues: {names(report.missing_queues)}; add them and run"
-                f" {self._cluster.command('cluster up')}, or select and rename queues with --queue OLD=NEW"
+                f" {self._cluster.command('up')}, or select and rename queues with --queue OLD=NEW"
             )
 
     def _undecodable(self, report: Report) -> Iterator[str]:

@@ -58,7 +58,7 @@ def send_test(
     if failed := sorted({outcome.receiver for outcome in outcomes if outcome.error}):
         raise ClusterUnhealthyError(
             f"the test alert did not reach {', '.join(failed)}",
-            next_step=f"correct `alerts` or its secrets, run {loaded.command('cluster up')}, and test again",
+            next_step=f"correct `alerts` or its secrets, run {loaded.command('up')}, and test again",
         )
 
 

@@ -87,12 +87,12 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
 
     Removes the host's queue replicas, membership and data, even if the host is down. Fails without changes if
     the remaining brokers cannot run without that host. If the host stays in the inventory, the next
-    `cluster up` adds it as a new node, which replaces a broker that has lost its data.
+    `up` adds it as a new node, which replaces a broker that has lost its data.
 
     \b
     Examples:
       clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
-      clusterkit broker remove h3 --cluster lab && clusterkit cluster up --cluster lab   # replaces it
+      clusterkit broker remove h3 --cluster lab && clusterkit up --cluster lab   # replaces it
     """
     from clusterkit.ops.operations.broker import brokers
 
@@ -100,10 +100,10 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     brokers.remove(loaded, host, stderr)
     place = f"the group brokers in {loaded.directory / 'hosts.yml'}"
     if source := loaded.hosts_from:
-        deploy = loaded.command("cluster up", "--change-server", host)
+        deploy = loaded.command("up", "--change-server", host)
         place = f"{source.brokers} in {source.inventory}, then run {deploy}"
     print_line(f"{host} is no longer a broker of {loaded.name}")
-    print_line(f"to let it rejoin as a new node, run {loaded.command('cluster up')}")
+    print_line(f"to let it rejoin as a new node, run {loaded.command('up')}")
     print_line(f"otherwise, remove it from {place}")
 
 

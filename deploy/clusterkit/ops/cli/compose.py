@@ -179,7 +179,7 @@ def _load(name: str) -> Cluster:
         raise BadInputError(
             f"cluster {cluster.name!r} is not a Compose project: its service_backend is"
             f" {cluster.service_backend}",
-            next_step=f"clusterkit cluster up --cluster {name}",
+            next_step=f"clusterkit up --cluster {name}",
         )
     print_warnings(*cluster.warnings)
     return cluster

@@ -31,7 +31,7 @@ def drain(
     """Finish a host's running tasks and stop its worker nodes.
 
     The host stops taking tasks and requeues prefetched messages. No task is killed, and the host's other
-    services keep running. Only `host undrain` starts the workers again; `cluster up` does not.
+    services keep running. Only `host undrain` starts the workers again; `up` does not.
 
     \b
     Examples:
@@ -49,7 +49,7 @@ def drain(
 def undrain(host: Host, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Return a drained host to service.
 
-    Runs `cluster up`, which starts the host's worker nodes on the current release.
+    Runs `up`, which starts the host's worker nodes on the current release.
 
     \b
     Examples:

@@ -481,7 +481,7 @@ def renew(
 def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """Stop all services and keep the data.
 
-    Messages, results and settings are available again after `cluster up`.
+    Messages, results and settings are available again after `up`.
 
     \b
     Examples:
@@ -493,7 +493,7 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     down.down(loaded, stderr)
     print_line(
         f"cluster {loaded.name} is down; its data is kept in {loaded.home}."
-        f" To start it: {loaded.command('cluster up')}"
+        f" To start it: {loaded.command('up')}"
     )
 
 

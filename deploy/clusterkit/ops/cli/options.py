@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import platform
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from clusterkit.ops.cli.console import confirm_steps, print_warnings
+from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.errors import (
@@ -182,6 +184,7 @@ def advice(cluster: Cluster, next_step: str) -> str:
     Code that has no `Cluster`, such as the runtime library, cannot use `Cluster.command`.
     """
     has_command = any(f"clusterkit {group} " in next_step for group in _GROUPS_WITH_CLUSTER)
+    has_command = has_command or bool(re.search(rf"clusterkit ({'|'.join(SHORT)})\b", next_step))
     if has_command and cluster.option and "--cluster" not in next_step:
         return f"{next_step} (for this cluster, add {cluster.option})"
     return next_step

@@ -60,7 +60,7 @@ def export(
     elif loaded.client_networks:
         note = f"the firewall allows {', '.join(loaded.client_networks)} (`client_networks`)"
     else:
-        up = loaded.command("cluster up")
+        up = loaded.command("up")
         note = (
             "the firewall allows only the cluster's hosts and its operators' machines:"
             f" add any other machine to `client_networks`, then run {up}"

@@ -44,7 +44,7 @@ def scale(
         late = ", ".join(node.node for node in done.nodes if not node.done)
         raise ClusterUnhealthyError(
             f"concurrency {size} not reached after {timeout} s on these worker nodes: {late}",
-            next_step="wait, then check clusterkit cluster status: scaling continues in the background,"
+            next_step="wait, then check clusterkit status: scaling continues in the background,"
             " and a busy process exits only after its task finishes",
         )
 
@@ -91,7 +91,7 @@ def tune(
     Examples:
       clusterkit worker tune --cluster lab --seconds 300
       clusterkit worker tune --task tasks.compute.monte_carlo_pi --args '[200000]'
-      clusterkit worker tune --apply && clusterkit cluster up
+      clusterkit worker tune --apply && clusterkit up
     """
     from clusterkit.ops.operations.scaling import tune as tuning
     from clusterkit.ops.remote.session import operator_app
@@ -110,6 +110,6 @@ def tune(
         tuning.apply(loaded, tuned)
     if as_json or not better:
         return
-    again = loaded.command("cluster up")
+    again = loaded.command("up")
     hint = f"inventory updated; deploy it with {again}" if apply else f"save with --apply, then {again}"
     print_line(f"[green]next[/]      {escape(hint)}", markup=True)

@@ -39,7 +39,7 @@ def export(
 
     loaded = load_deployed(cluster)
     written = external.export(loaded, node, out)
-    note, up = "", loaded.command("cluster up")
+    note, up = "", loaded.command("up")
     if loaded.firewall and not loaded.worker_networks:
         note = f"add the node's network to `worker_networks` for the firewall, then run {up}"
     then = "install the wheel beside the app, and start it: docs/howto/external-workers.md"

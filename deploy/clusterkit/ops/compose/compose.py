@@ -153,7 +153,7 @@ def up(
 
 def _verify(cluster: Cluster, environment: AppEnvironment, progress: Progress, logs: str) -> Probes:
     """Check the worker nodes and the scheduler. ``logs`` is the command that shows their logs."""
-    advice = f"{cluster.command('cluster status')}; {logs}"
+    advice = f"{cluster.command('status')}; {logs}"
     probes = checks.verify(cluster, progress, lambda _: advice)
     checks.verify_scheduler(cluster, progress, advice)
     _, warnings = rollout.node_status(cluster, environment)
@@ -550,6 +550,6 @@ def _wait_for_members(cluster: Cluster) -> None:
         raise DeployError(
             f"after {_MEMBERS_DEADLINE} s, these queues are still not replicated to all {wanted} brokers:"
             f" {', '.join(lacking())}",
-            next_step=f"check with `{cluster.command('cluster status')}` that all brokers are up,"
+            next_step=f"check with `{cluster.command('status')}` that all brokers are up,"
             " then run the command again",
         )

@@ -151,5 +151,5 @@ class Supervisor:
             raise DeployError(
                 f"cannot control the services of cluster {self._cluster.name!r}: the supervisord call"
                 f" {method} failed: {error}",
-                next_step=f"start supervisord and the services with {self._cluster.command('cluster up')}",
+                next_step=f"start supervisord and the services with {self._cluster.command('up')}",
             ) from error

@@ -283,7 +283,7 @@ class _Session:
             self._poll()
             time.sleep(_POLL_INTERVAL)
         dev_session.remove(self._cluster)
-        deploy = self._cluster.command("cluster up")
+        deploy = self._cluster.command("up")
         self._log(f"the deployed release is running again, without your edits; `{deploy}` deploys them")
 
     def _kill_all(self) -> None:
@@ -305,8 +305,7 @@ class _Session:
             elif states[program] == "BACKOFF":
                 raise DeployError(
                     f"the deployed service {program} exited during start-up",
-                    next_step="find the error with"
-                    f" {self._cluster.command('cluster logs', '--service', program)}",
+                    next_step=f"find the error with {self._cluster.command('logs', '--service', program)}",
                 )
         return {program for program in pending if states[program] != "RUNNING"}
 

@@ -40,7 +40,7 @@ def on_host(cluster: Cluster, group: Group, command: str) -> str:
 def start_advice(cluster: Cluster, probes: Probes) -> str:
     """Return advice for worker nodes that have just started, and ran no probe. A restart would not help."""
     name = min(node.partition("@")[0] for nodes in probes.missing.values() for node in nodes)
-    return f"find the cause with `{cluster.command('cluster logs', '--service', f'worker-{name}')}`"
+    return f"find the cause with `{cluster.command('logs', '--service', f'worker-{name}')}`"
 
 
 def probe_advice(cluster: Cluster, probes: Probes) -> str:

@@ -416,7 +416,7 @@ class _Loader:
             )
         for _, node in written.nodes():
             node["pool"] = pool
-        message = f"--pool {pool} overrides every node's pool, until the next `cluster up` without it"
+        message = f"--pool {pool} overrides every node's pool, until the next `up` without it"
         self._warn(("worker_nodes",), message)
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:

@@ -75,8 +75,7 @@ class Outcome:
             summary = f"queue {self.queue} is {state}, but these worker nodes {effect} start its tasks:"
             raise ClusterUnhealthyError(
                 "\n  ".join([summary, *lines]),
-                next_step=f"check the nodes with {cluster.command('cluster status')},"
-                " then repeat this command",
+                next_step=f"check the nodes with {cluster.command('status')}, then repeat this command",
             )
 
 
@@ -96,7 +95,7 @@ def pause(
     if cluster.stock:
         raise PreflightError(
             "a queue cannot be paused with `celery_settings: stock`",
-            next_step=f"remove that key from the inventory, and run {cluster.command('cluster up')}",
+            next_step=f"remove that key from the inventory, and run {cluster.command('up')}",
         )
     app = session.operator_app(cluster)
     with _store(cluster, app) as store:
@@ -128,7 +127,7 @@ def _check(cluster: Cluster, queue: str) -> None:
         hint = did_you_mean(queue, list(cluster.queues), otherwise="Its queues")
         raise BadInputError(
             f"cluster {cluster.name!r} has no task queue {queue!r}. {hint}",
-            next_step=f"{cluster.command('cluster status')} lists the queues",
+            next_step=f"{cluster.command('status')} lists the queues",
         )
 
 
@@ -142,7 +141,7 @@ def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
         raise ClusterUnreachableError(
             f"cannot confirm that the queue's new state (paused or resumed) was saved in the result store:"
             f" {error}",
-            next_step=f"check {cluster.command('cluster status')}, then run this command again",
+            next_step=f"check {cluster.command('status')}, then run this command again",
         ) from error
 
 
@@ -162,7 +161,7 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
             raise ClusterUnreachableError(
                 f"cannot ask the worker nodes whether they have {'paused' if paused else 'resumed'} queue"
                 f" {queue} (the request is saved, and nodes normally apply it within 10 s): {error}",
-                next_step=f"check {cluster.command('cluster status')}, then run this command again",
+                next_step=f"check {cluster.command('status')}, then run this command again",
             ) from error
         expected = {name for name, node in cluster.expected_nodes(listening) if queue in node.queues}
         # Both workers of a node listen during a release. Any other node may have added the queue.

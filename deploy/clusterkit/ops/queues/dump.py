@@ -72,7 +72,7 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
         raise BadInputError(
             f"cannot dump {queue!r}: it is an internal Celery queue whose messages are in transit",
             next_step=f"choose {DELAYED} for all delayed tasks, or one of the app's queues:"
-            f" {cluster.command('cluster status')} lists them",
+            f" {cluster.command('status')} lists them",
         )
     with connected(cluster) as connection:
         check_queue(connection, queue)
@@ -139,7 +139,7 @@ def _dump_delayed(cluster: Cluster, path: Path, report: Report) -> int:
         raise WaitTimeoutError(
             f"saved {taken} delayed tasks in {path}, but cannot read the rest in {', '.join(left)}: another"
             " consumer holds them, or they are due and their queue is full or missing",
-            next_step=f"check {cluster.command('cluster status')}, then dump the rest to another file",
+            next_step=f"check {cluster.command('status')}, then dump the rest to another file",
         )
     return taken
 
@@ -259,7 +259,7 @@ def _check_delayed(cluster: Cluster, queues: set[str]) -> None:
     if missing := sorted(queues - cluster.queues.keys()):
         raise BadInputError(
             f"nothing was loaded: the delayed tasks need queues that the cluster lacks: {', '.join(missing)}",
-            next_step=f"add them to the inventory and run {cluster.command('cluster up')}, or send all the"
+            next_step=f"add them to the inventory and run {cluster.command('up')}, or send all the"
             " tasks to one of its queues with --queue",
         )
 

@@ -55,7 +55,7 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
         if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(
                 f"there is no queue {queue!r}",
-                next_step=f"run {cluster.command('cluster status')} to list queues",
+                next_step=f"run {cluster.command('status')} to list queues",
             )
         if exists:
             _check_unused(cluster, connection, queue)
@@ -80,12 +80,12 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
             f"cannot remove queue {queue!r}: the next deployment would recreate it, because queues are"
             " derived from the app when the inventory has no `queues` setting",
             next_step="list the other queues in the inventory's `queues`,"
-            f" run {cluster.command('cluster up')}, then repeat this command",
+            f" run {cluster.command('up')}, then repeat this command",
         )
     if queue in cluster.queues:
         raise BadInputError(
             f"cannot remove queue {queue!r} while it is in the inventory",
-            next_step=f"delete the queue from the inventory, run {cluster.command('cluster up')},"
+            next_step=f"delete the queue from the inventory, run {cluster.command('up')},"
             " then repeat this command",
         )
     if queue == DEAD_LETTERS or queue_problems.INTERNAL_QUEUES.match(queue):
@@ -105,7 +105,7 @@ def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
     except RedisError as error:
         raise ClusterUnreachableError(
             f"cannot check whether queue {queue} is paused: the result store is not responding: {error}",
-            next_step=f"check {cluster.command('cluster status')}, then repeat this command",
+            next_step=f"check {cluster.command('status')}, then repeat this command",
         ) from error
     if pause:
         raise BadInputError(
@@ -122,7 +122,7 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
             return
     raise BadInputError(
         f"cannot remove queue {queue}: a worker node is still consuming from it, or running one of its tasks",
-        next_step=f"run {cluster.command('cluster up')} so that the workers stop consuming from the queue,"
+        next_step=f"run {cluster.command('up')} so that the workers stop consuming from the queue,"
         " wait for its running tasks to finish, then repeat this command",
     )
 
@@ -160,13 +160,13 @@ def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
             if not current.counted:
                 raise ClusterUnreachableError(
                     f"queue {queue} was not deleted, because the broker does not report its message count",
-                    next_step=f"check {cluster.command('cluster status')}, then repeat this command",
+                    next_step=f"check {cluster.command('status')}, then repeat this command",
                 )
             left = current.ready + current.unacknowledged
             raise BadInputError(
                 f"queue {queue} was not deleted, because it is not empty: it still has {left} messages,"
                 f" plus {current.held} that are waiting to move to the dead-letter queue",
                 next_step="repeat this command; if it fails again, check whether the dead-letter queue is"
-                f" full or missing: {cluster.command('cluster status')}",
+                f" full or missing: {cluster.command('status')}",
             )
         time.sleep(1)

@@ -150,7 +150,7 @@ class Shovel:
         if queue not in self._new.queues:  # the broker would accept it, but could not route it when due
             raise BadInputError(
                 f"a delayed task needs queue {queue!r}, which cluster {self._new.name!r} does not have:"
-                f" add the queue to that cluster's inventory, then run {self._new.command('cluster up')}"
+                f" add the queue to that cluster's inventory, then run {self._new.command('up')}"
             )
         return queue
 

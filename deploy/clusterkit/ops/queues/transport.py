@@ -59,7 +59,7 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
     connection = join(configure(Celery("operator")), file).connection_for_write(
         connect_timeout=_CONNECT_TIMEOUT
     )
-    status_command = cluster.command("cluster status")
+    status_command = cluster.command("status")
     try:
         connection.ensure_connection(
             max_retries=len(connection.alt) or 1,

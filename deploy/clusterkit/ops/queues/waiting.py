@@ -92,7 +92,7 @@ def in_workers(cluster: Cluster) -> Counter[Call]:
         answers: Any = app.control.broadcast(CALLS_COMMAND, **options) if nodes else []
     except (OSError, OperationalError, AMQPError) as error:
         raise ClusterUnreachableError(
-            f"cannot query the worker nodes: {error}", next_step=cluster.command("cluster status")
+            f"cannot query the worker nodes: {error}", next_step=cluster.command("status")
         ) from error
     counts: Counter[Call] = Counter()
     reply: HeldCalls

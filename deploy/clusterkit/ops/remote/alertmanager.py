@@ -64,7 +64,7 @@ class Monitor:
             )
             raise ClusterUnreachableError(
                 f"{command[0]} failed on {self.host}: {reason}",
-                next_step=self.cluster.command("cluster status"),
+                next_step=self.cluster.command("status"),
             ) from None
         return done.stdout
 
@@ -104,7 +104,7 @@ class Monitor:
         silence = (
             "the alert is silenced" if alert["status"]["silencedBy"] else f"no answer in {timeout:.0f} s"
         )
-        results = dict.fromkeys(cluster.alerts.called, f"not deployed; run {cluster.command('cluster up')}")
+        results = dict.fromkeys(cluster.alerts.called, f"not deployed; run {cluster.command('up')}")
         results |= {name: errors.get(name, silence) for name in routed}
         return [Outcome(self.host, name, error) for name, error in results.items()]
 

@@ -156,7 +156,7 @@ def _raise_if_incomplete(cluster: Cluster, outcome: playbook.Outcome) -> None:
     if hosts := sorted({failure.host for failure in outcome.failures}):
         raise ClusterUnreachableError(
             f"the output lacks the logs of {', '.join(hosts)}",
-            next_step=cluster.command("cluster status")
+            next_step=cluster.command("status")
             if cluster.service_backend == "compose"
             else f"run {cluster.command('cluster preflight')} to find the cause",
         )

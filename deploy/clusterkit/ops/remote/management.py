@@ -242,7 +242,7 @@ class Broker:
 
     def _failure(self, errors: list[str], status: int = 0) -> ClusterUnreachableError:
         text = f"RabbitMQ's HTTP API does not answer: {'; '.join(errors)}"
-        next_step = "clusterkit cluster logs --service rabbitmq"
+        next_step = "clusterkit logs --service rabbitmq"
         if self._access != "own":
             text = "; ".join(errors) if status else text
             next_step = f"check broker_url, broker_api_url, broker_ca_file and the network; see {GUIDE}"

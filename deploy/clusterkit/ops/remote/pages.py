@@ -66,7 +66,7 @@ def _search(
             raise BadInputError(page["refusal"])
         if needed not in page:
             raise BadInputError(
-                f"Flower on {host} is too old for this request", next_step=cluster.command("cluster up")
+                f"Flower on {host} is too old for this request", next_step=cluster.command("up")
             )
     return pages, warnings
 
@@ -117,6 +117,6 @@ def _read(
     if not pages:
         raise ClusterUnreachableError(
             f"the task history is unavailable ({'; '.join(errors)})",
-            next_step=f"check {cluster.command('cluster status')}",
+            next_step=f"check {cluster.command('status')}",
         )
     return pages, [f"A monitor's history was not read, and may have more ({error})." for error in errors]

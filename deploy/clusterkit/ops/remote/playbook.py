@@ -639,10 +639,10 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             masked(str(outcome.failures[0]), secrets),
             cluster,
         )
-    logs = cluster.command("cluster logs")
+    logs = cluster.command("logs")
     next_step = (
         f"run the command again to resume. If it fails again, look for the cause with"
-        f" `{cluster.command('cluster status')}` and `{logs}`"
+        f" `{cluster.command('status')}` and `{logs}`"
     )
     if any(failure.result.get("has_remedy") for failure in outcome.failures):  # a rerun would fail again
         next_step = "run the `clusterkit broker` command that the error names"

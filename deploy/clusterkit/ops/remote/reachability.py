@@ -184,7 +184,7 @@ class _Network:
                 "nothing was changed; this machine can reach these ports only through SSH, but"
                 " sshd forbids TCP forwarding:",
                 [f"{self.gateways[name, port][0]}: {name}:{port}" for name, port in sorted(forbidden)],
-                next_step=f"{REMEDIES}, which {self.cluster.command('cluster up')} applies; see {_GUIDE}",
+                next_step=f"{REMEDIES}, which {self.cluster.command('up')} applies; see {_GUIDE}",
             )
 
 

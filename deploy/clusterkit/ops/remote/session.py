@@ -104,7 +104,7 @@ def store(cluster: Cluster) -> Iterator[Redis]:
     except RedisError as error:
         raise ClusterUnreachableError(
             f"the result store does not answer: {error}",
-            next_step=f"check {cluster.command('cluster status')}",
+            next_step=f"check {cluster.command('status')}",
         ) from error
 
 

@@ -27,4 +27,4 @@ def hint(cluster: Cluster, services: Sequence[str]) -> str:
     ]
     if limits:
         text += f"; worker nodes first finish their running tasks, {max(limits)} s at most"
-    return f"{text}; to see what is left, run `{cluster.command('cluster status')}`"
+    return f"{text}; to see what is left, run `{cluster.command('status')}`"

@@ -132,7 +132,7 @@ class Clone:
             f"nothing was changed; {summary}",
             changes,
             next_step=f"{lack[1]}. To deploy this clone anyway, run"
-            f" {self._cluster.command('cluster up', '--force')}, or pass --force to a release or rollback",
+            f" {self._cluster.command('up', '--force')}, or pass --force to a release or rollback",
         )
 
     def _remember(self, part: Part, version: Version) -> None:

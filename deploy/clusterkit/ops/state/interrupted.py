@@ -20,7 +20,7 @@ def describe(cluster: Cluster, command: AuditEntry) -> str:
     """Return a message that names the interrupted ``command``, followed by a line for each leftover."""
     details = f"{command.who} since {command.since}: clusterkit {command.command}"
     summary = f"the previous command did not finish: {details}"
-    status = f"{cluster.command('cluster status')} shows the services that it left stopped or running twice"
+    status = f"{cluster.command('status')} shows the services that it left stopped or running twice"
     return "\n  ".join([summary, *_leftovers(cluster, command), status])
 
 

@@ -142,12 +142,12 @@ class ClusterFile:
         except FileNotFoundError as error:
             raise NoClusterError(
                 f"cannot read the cluster's addresses and credentials: {path} does not exist",
-                next_step="check the path, or run clusterkit cluster up to write the file",
+                next_step="check the path, or run clusterkit up to write the file",
             ) from error
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BadInputError(
                 f"{path} is not a valid cluster file (connection settings): {type(error).__name__}: {error}",
-                next_step="run clusterkit cluster up to rewrite the file",
+                next_step="run clusterkit up to rewrite the file",
             ) from error
 
     def to_json(self) -> dict[str, Any]:
@@ -212,7 +212,7 @@ class ClusterFile:
         if self.node:
             return f"run clusterkit worker export {self.node} DIR, and deploy the exported files"
         if self.producer in {"", *OWN_PRODUCERS}:
-            return "run clusterkit cluster up to rewrite the cluster file; if this is a copy, copy it again"
+            return "run clusterkit up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run clusterkit producer export {self.producer}, and copy the exported files to this machine"
 
     @property

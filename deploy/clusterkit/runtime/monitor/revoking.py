@@ -49,7 +49,7 @@ _TERMINATION: Final = 20.0
 _POLL_INTERVAL: Final = 0.5
 #: Tasks that are in memory at once, with their results.
 _STEP: Final = 2_000
-_CHECK: Final = "check clusterkit cluster status"
+_CHECK: Final = "check clusterkit status"
 #: An outcome -> what it says of a task, after a revoke and after a terminate.
 _WORDS: Final = {
     Outcome.DONE: ("revoked, and will not start", "terminated"),

@@ -189,7 +189,7 @@ def describe(
         "error": row["error"] and (result.error or row["error"]),
         "traceback": traceback,
         "short_traceback": traceback and tracebacks.folded(traceback),
-        "log_command": f"clusterkit cluster logs --task {shlex.quote(task_id)}{cluster}",
+        "log_command": f"clusterkit logs --task {shlex.quote(task_id)}{cluster}",
         "progress": result.progress,
         "sent": _time(task.sent or result.sent),
         "due": row["due"],

@@ -78,7 +78,7 @@ def run(store: Any, name: str, timeout: float = TIMEOUT) -> str:
     """
     from redis.exceptions import RedisError  # noqa: PLC0415 - `task search` needs only `relative`
 
-    check = "check clusterkit cluster status, and the scheduler's log"
+    check = "check clusterkit status, and the scheduler's log"
     if not store.exists(LOCK):
         raise ClusterkitError(f"no scheduler is active, so {name!r} was not sent", next_step=check)
     key, ends = uuid.uuid4().hex, time.monotonic() + timeout

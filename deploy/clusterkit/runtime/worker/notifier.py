@@ -455,7 +455,7 @@ class Consumer:
         self._arrived.clear()
         is_missing = not _dead_letter_queue_exists(connection)
         if is_missing:
-            logger.error("the queue %s is missing: clusterkit cluster up declares it", x_death.DEAD_LETTERS)
+            logger.error("the queue %s is missing: clusterkit up declares it", x_death.DEAD_LETTERS)
         self._held += [
             InProgress(message, self._threads.submit(self._notifier.notify, message), is_missing)
             for message in arrived

@@ -129,7 +129,7 @@ def test_no_message_or_guide_uses_a_make_alias(texts: dict[str, str]) -> None:
 
 def test_reminds_of_the_cluster_option_only_if_a_command_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CLUSTER", raising=False)
-    example, step = load("example", ROOT), "run clusterkit cluster up"
+    example, step = load("example", ROOT), "run clusterkit up"
     assert options.advice(example, step) == f"{step} (for this cluster, add --cluster example)"
     assert options.advice(load("local", ROOT), step) == step
     for complete in (example.command("cluster up"), "clusterkit lab up", "upgrade clusterkit first"):
@@ -141,4 +141,4 @@ def test_reminds_of_the_cluster_option_only_if_a_command_lacks_it(monkeypatch: p
 )
 def test_make_and_the_launcher_print_the_same_advice(command: list[str]) -> None:
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=False)
-    assert "next:  clusterkit cluster up --cluster local\n" in done.stderr
+    assert "next:  clusterkit up --cluster local\n" in done.stderr

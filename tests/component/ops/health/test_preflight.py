@@ -182,7 +182,7 @@ def test_status_reports_what_is_set_later(live: LiveCluster) -> None:
             store.execute_command("CONFIG", "SET", "maxmemory-policy", "noeviction", "appendonly", "yes")  # type: ignore[no-untyped-call]
     for what, fix in {
         "`expires`": f"rabbitmqctl clear_operator_policy -p {live.name} later",
-        "outranks clusterkit's for queue cpu": "cluster up",
+        "outranks clusterkit's for queue cpu": "clusterkit up",
         "`max-queues` 20": "rabbitmqctl clear_vhost_limits",
         "volatile-lru": "valkey-cli config set maxmemory-policy noeviction",
         "no append-only file": "valkey-cli config set appendonly yes",

@@ -202,7 +202,7 @@ def test_the_test_fails_without_evidence(start: Start, receivers: Receivers) -> 
         patch.setattr(monitor, "log", lambda _: "")
         errors = {outcome.receiver: outcome.error for outcome in monitor.test(timeout=1)}
     assert errors["slack"] == "no answer in 1 s"
-    assert errors["webhook"].startswith("not deployed; run clusterkit cluster up")
+    assert errors["webhook"].startswith("not deployed; run clusterkit up")
     monitor.kill("alertmanager")
     errors, error = outcomes()
     assert isinstance(error, ClusterUnhealthyError)

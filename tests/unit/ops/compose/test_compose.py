@@ -408,7 +408,7 @@ def test_project_can_have_its_own_variants(cluster: Cluster, tmp_path: Path) -> 
 def test_rejects_cluster_that_is_not_a_compose_project() -> None:
     with pytest.raises(BadInputError, match="not a Compose project") as caught:
         cli._load("local")
-    assert "clusterkit cluster up --cluster local" in str(caught.value.next_step)
+    assert "clusterkit up --cluster local" in str(caught.value.next_step)
 
 
 def test_app_containers_get_the_app_environment(cluster: Cluster, passwords: Secrets) -> None:

@@ -79,7 +79,7 @@ def test_release_with_a_new_queue_needs_cluster_up(inventory: Inventory) -> None
     inventory.write(APP)
     deploy(inventory)
     advice = fix("missing-queue", inventory.load(), {"tasks": {}, "declared": ["mail"]})
-    assert "clusterkit cluster up --cluster test, which adds mail" in advice
+    assert "clusterkit up --cluster test, which adds mail" in advice
 
 
 def test_refuses_an_invalid_queue_name(inventory: Inventory) -> None:

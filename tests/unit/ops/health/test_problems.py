@@ -74,7 +74,7 @@ def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names:
     (found,) = find(cluster, Brokers((node(names[0], running=False), *map(node, names[1:]))))
     assert found.what == f"broker node {names[0]} is down, or cut off from the others"
     assert found.fix == (
-        "start it with `clusterkit cluster up --cluster test`;"
+        "start it with `clusterkit up --cluster test`;"
         " if its host is lost, run `clusterkit broker remove b1.example.org --cluster test`"
     )
 
@@ -116,8 +116,8 @@ def test_advises_no_outage_for_a_running_broker_that_does_not_answer(
     (hangs,) = (each for each in find(cluster, Services((beside,)), NO_BROKER) if each.subject == "brokers")
     assert hangs.fix == (
         "cause unknown; check this machine's network and load, and the log with"
-        " `clusterkit cluster logs --service rabbitmq --cluster test`,"
-        " then run `clusterkit cluster status --timeout 300 --cluster test`"
+        " `clusterkit logs --service rabbitmq --cluster test`,"
+        " then run `clusterkit status --timeout 300 --cluster test`"
     )
 
 
@@ -173,7 +173,7 @@ def test_does_not_advise_starting_an_old_node_whose_replacement_runs(cluster: Cl
 def test_names_each_unresponsive_worker_service_once(cluster: Cluster) -> None:
     missing = {"default": ["io@h1", "io@h2"], "cpu": ["cpu@h2"]}
     assert problems.probe_advice(cluster, Probes({}, missing)) == (
-        "check the log with `clusterkit cluster logs --service worker-cpu --cluster test`,"
+        "check the log with `clusterkit logs --service worker-cpu --cluster test`,"
         " then restart with `clusterkit cluster restart worker-cpu worker-io --cluster test`"
     )
 
@@ -186,9 +186,9 @@ def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> 
         *find(containers, Workers((lazy,))),
     ]
     assert len(found) == 3
-    assert re.findall(r"clusterkit cluster (\w+)", " ".join(map(str, found))) == ["status"]
+    assert re.findall(r"clusterkit (?!compose)(\w+)", " ".join(map(str, found))) == ["status"]
     assert found[0].fix == "clusterkit compose up"
-    assert found[1].fix.endswith("then run `clusterkit cluster status --timeout 300 --cluster test`")
+    assert found[1].fix.endswith("then run `clusterkit status --timeout 300 --cluster test`")
     assert found[2].fix.endswith("compose.env restart worker-cpu`")
 
 

@@ -83,7 +83,7 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
         (second, "host", "unreachable"),
     ]
     assert str(diagnose(Facts(setup_of(cluster), Services(found.services[2:3])))[0]) == (
-        "service scheduler on h1: missing: clusterkit cluster up --cluster test"
+        "service scheduler on h1: missing: clusterkit up --cluster test"
     )
     assert found.clocks == {first: 150}
 

@@ -282,12 +282,11 @@ def test_reports_broker_node_down_or_missing() -> None:
     (problem,) = collect(nodes=(replace(NODE, running=False),)).problems
     assert (
         problem == "broker node rabbit@localhost is down, or cut off from the others:"
-        " start it with `clusterkit cluster up`"
+        " start it with `clusterkit up`"
     )
     (problem,) = collect(nodes=()).problems
     assert problem == (
-        "the broker has 0 nodes (), but the inventory has 1:"
-        " run `clusterkit cluster up` to join the missing nodes"
+        "the broker has 0 nodes (), but the inventory has 1: run `clusterkit up` to join the missing nodes"
     )
 
 
@@ -334,7 +333,7 @@ def test_reports_unresponsive_worker_node() -> None:
     control.stats = dict  # type: ignore[method-assign]
     assert collect(control).problems[0] == (
         "worker node cpu@localhost: does not answer: cause unknown; if this lasts more than a minute,"
-        " check the log with `clusterkit cluster logs --service worker-cpu`,"
+        " check the log with `clusterkit logs --service worker-cpu`,"
         " then restart with `clusterkit cluster restart worker-cpu`"
     )
 
@@ -490,7 +489,7 @@ def test_reports_a_missing_route_to_the_delay_queues() -> None:
 
 def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
     queues = {name: queue for name, queue in QUEUES.items() if name != "celery.dead"}
-    assert collect(queues=queues).problems == ("queue celery.dead is not declared: clusterkit cluster up",)
+    assert collect(queues=queues).problems == ("queue celery.dead is not declared: clusterkit up",)
     for declared, expected in (
         (without("exchanges", "celery.dead"), "exchange celery.dead is not declared"),
         ({**DECLARED, "bindings": DECLARED["bindings"][1:]}, "binding celery.dead -> celery.dead is not"),
@@ -603,7 +602,7 @@ def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.M
 
 def test_reports_dead_letters_blocked_in_their_queue() -> None:
     (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
-    assert "2 dead letters cannot leave queue cpu: cause unknown; run `clusterkit cluster up`" in problem
+    assert "2 dead letters cannot leave queue cpu: cause unknown; run `clusterkit up`" in problem
 
 
 def test_reports_unfinished_release_unless_it_is_in_progress(
@@ -701,8 +700,8 @@ def test_reports_stopped_service() -> None:
     services = (ServiceStatus("localhost", "flower", "fatal", 0, 0),)
     (problem,) = collect(services=services).problems
     assert problem == (
-        "service flower on localhost: fatal: check the log with `clusterkit cluster logs --service flower`,"
-        " then start the service with `clusterkit cluster up`"
+        "service flower on localhost: fatal: check the log with `clusterkit logs --service flower`,"
+        " then start the service with `clusterkit up`"
     )
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
             "cpu",
             "default",
             "'cpu' while it is in the inventory",
-            "clusterkit cluster up --cluster test, then repeat",
+            "clusterkit up --cluster test, then repeat",
         ),
         ("celery.dead", "default", "Celery or clusterkit needs it", ""),
         ("celery.failed", "default", "Celery or clusterkit needs it", ""),

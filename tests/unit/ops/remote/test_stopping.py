@@ -16,7 +16,7 @@ def test_names_the_services_and_the_longest_stop_timeout() -> None:
     hint = stopping.hint(CLUSTER, [f"worker-{NODE.name}.b", "flower"])
     assert hint == (
         f"stopping: worker-{NODE.name}.b, flower; worker nodes first finish their running tasks,"
-        f" {LIMIT} s at most; to see what is left, run `clusterkit cluster status --cluster example`"
+        f" {LIMIT} s at most; to see what is left, run `clusterkit status --cluster example`"
     )
 
 

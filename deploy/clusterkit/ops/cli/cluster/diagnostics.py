@@ -21,7 +21,7 @@ def doctor(
     """Check limits, policies, disk space and backups for risks.
 
     Changes nothing. Exits with 7 if any finding has a severity above "note". For current failures, use
-    `cluster status`.
+    `status`.
 
     \b
     Examples:

@@ -23,7 +23,7 @@ def plan(
     """Show what a deployment would change.
 
     Changes nothing and takes no lock. Exits with 0 if the cluster matches the inventory and the app, and with
-    17 if `cluster up` would change it. Any other exit code is an error.
+    17 if `up` would change it. Any other exit code is an error.
 
     \b
     Examples:
@@ -45,7 +45,7 @@ def plan(
                 cells = (change.kind, change.name, ", ".join(change.hosts), change.detail)
                 table.add_row(Text(change.action, _STYLES.get(change.action, "")), *map(Text, cells))
             stdout.print(table)
-            verdict = f"{len(planned.changes)} change(s) pending. To apply: {loaded.command('cluster up')}"
+            verdict = f"{len(planned.changes)} change(s) pending. To apply: {loaded.command('up')}"
         for line in (*(f"note: {note}" for note in planned.notes), verdict):
             print_line(line)
     if planned.changes:

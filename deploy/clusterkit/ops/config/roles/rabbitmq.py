@@ -151,11 +151,11 @@ class _Node:
             "node": self.name,
             "members": list(self.members.values()),
             "remedies": {
-                "start": cluster.command("cluster up"),
+                "start": cluster.command("up"),
                 "restart": cluster.command("broker restart --host {host}"),
                 "repair": cluster.command("repair"),
                 "remove": cluster.command("broker remove {host}"),
-                "replace": f"{cluster.command('broker remove {host}')} && {cluster.command('cluster up')}",
+                "replace": f"{cluster.command('broker remove {host}')} && {cluster.command('up')}",
             },
         }
         return {

@@ -91,10 +91,10 @@ def _undeliverable(facts: Facts, queue: str) -> tuple[str, str]:
     cluster = facts.cluster
     deleted = queue_problems.unbound_delay_targets(facts.declared["bindings"])
     if not (deleted and queue.startswith(DELAY_PREFIX)):
-        fix = f"look for a full or missing queue with {cluster.command('cluster status')}"
+        fix = f"look for a full or missing queue with {cluster.command('status')}"
         return "the next queue has not accepted a message", fix
     fixes = {
-        cluster.command("cluster up")
+        cluster.command("up")
         if name in cluster.queues
         else cluster.command("queue remove", name, "--to", cluster.default_queue)
         for name in deleted
@@ -140,7 +140,7 @@ def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
         elif queue.name in facts.paused:
             fix = facts.cluster.command("queue resume", queue.name)
         else:
-            fix = f"add worker processes, or raise `max_length` and run {facts.cluster.command('cluster up')}"
+            fix = f"add worker processes, or raise `max_length` and run {facts.cluster.command('up')}"
         yield Finding(
             f"queue {queue.name} is nearly full", seen=f"{ready:,} of {limit:,} messages", remedy=Manual(fix)
         )
@@ -171,7 +171,7 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
     tenants -= {
         permission["user"] for permission in facts.access["permissions"] if permission["vhost"] == vhost
     }
-    up = facts.cluster.command("cluster up")
+    up = facts.cluster.command("up")
     for name in sorted(actual.keys() | wanted.keys()):
         have, want = actual.get(name, {}), wanted.get(name, {})
         other = [

@@ -47,9 +47,7 @@ def collect(
         cluster, lambda: replace(_checked(preflight), drift=drift(), edited=edited()), doctor=True
     )
     if error := next(iter(collected.errors.values()), collected.unchecked):
-        raise ClusterUnreachableError(
-            str(error), next_step=setup_of(cluster).run("cluster status")
-        ) from error
+        raise ClusterUnreachableError(str(error), next_step=setup_of(cluster).run("status")) from error
     return replace(
         collected,
         cluster=configurations.as_deployed(loader.load(str(cluster.directory), cluster.root)),

@@ -147,7 +147,7 @@ def started_with_edited_file(facts: Facts) -> Iterator[Finding]:
 @rule(Severity.WARNING, "docs/howto/operate.md#check-for-risks")
 def drift(facts: Facts) -> Iterator[Finding]:
     """Report hosts whose files, packages or firewall changed since the last deployment. Needs `--drift`."""
-    up = facts.cluster.command("cluster up")
+    up = facts.cluster.command("up")
     if facts.hosts.drift is None:
         yield Finding(
             "hosts cannot be compared with their deployed state",
@@ -159,9 +159,7 @@ def drift(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{host} cannot be compared with its deployed state",
                 seen="the host did not list its files in time",
-                remedy=Manual(
-                    f"check the host with {facts.cluster.command('cluster status')}, and try again"
-                ),
+                remedy=Manual(f"check the host with {facts.cluster.command('status')}, and try again"),
             )
         elif changes:
             yield Finding(
@@ -213,7 +211,7 @@ def not_replicated(facts: Facts) -> Iterator[Finding]:
                 f"all {what} are stored only on {hosts[0]}, and are lost if it fails",
                 seen=f"{len(facts.cluster.hosts)} hosts, one of them in `{group}`",
                 remedy=Manual(
-                    f"add two hosts to the group `{group}`, then run {facts.cluster.command('cluster up')}"
+                    f"add two hosts to the group `{group}`, then run {facts.cluster.command('up')}"
                 ),
             )
 
@@ -234,8 +232,7 @@ def workers_may_starve_servers(facts: Facts) -> Iterator[Finding]:
                 f"worker nodes on {host} can use up the memory that its servers need",
                 seen=f"{host} is in `{'` and `'.join(servers)}`; no memory_max: {', '.join(nodes)}",
                 remedy=Edit(
-                    "set `memory_max` (such as 2G) on these nodes,"
-                    f" then run {facts.cluster.command('cluster up')}",
+                    f"set `memory_max` (such as 2G) on these nodes, then run {facts.cluster.command('up')}",
                     "memory_max",
                 ),
             )

@@ -52,7 +52,7 @@ def time_limit_too_long(facts: Facts) -> Iterator[Finding]:
             f" the consumer timeout of queue {queue} is {timeout:.0f} s",
             remedy=Edit(
                 f"set `time_limit: {float(limit):.0f}` on worker node {' and '.join(nodes)}, then run"
-                f" {facts.cluster.command('cluster up')}",
+                f" {facts.cluster.command('up')}",
                 "time_limit",
             ),
         )
@@ -101,7 +101,7 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
 
 def _apply(facts: Facts, worker: Worker) -> str:
     """Return the command that gives ``worker`` the inventory's settings."""
-    up = facts.cluster.command("cluster up")
+    up = facts.cluster.command("up")
     if worker.wanted and worker.wanted.external:
         return f"{up}, and deploy {facts.cluster.export_command(worker.wanted.name)}"
     return up
@@ -205,9 +205,7 @@ def node_not_checked(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "the tasks and settings of some worker nodes were not checked",
             seen=f"no reply from {', '.join(silent)}",
-            remedy=Manual(
-                f"run {facts.cluster.command('cluster status')}; a solo node replies only between tasks"
-            ),
+            remedy=Manual(f"run {facts.cluster.command('status')}; a solo node replies only between tasks"),
         )
 
 
@@ -259,7 +257,7 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
                 seen=f"{replaced} processes replaced for exceeding max_memory_per_child in {done} tasks",
                 remedy=Edit(
                     f"raise `max_memory_per_child`, then run {_apply(facts, worker)};"
-                    f" {facts.cluster.command('cluster logs', '--service', worker.service)} shows their"
+                    f" {facts.cluster.command('logs', '--service', worker.service)} shows their"
                     " memory use",
                     "max_memory_per_child",
                 ),

@@ -47,7 +47,7 @@ def check(servers: Servers, *, own: bool, probe: bool = False) -> Report:
         except ClusterUnreachableError as error:
             if not own:
                 raise
-            report += Report((Check(name, Verdict.UNKNOWN, str(error), cluster.command("cluster status")),))
+            report += Report((Check(name, Verdict.UNKNOWN, str(error), cluster.command("status")),))
     return report if own else report + Report(tuple(_of_logins(servers)))
 
 
@@ -61,9 +61,7 @@ def _of_broker(servers: Servers, *, probe: bool) -> Report:
         return Report((Check("external-nodes", Verdict.REFUSED, what, fix),))
     if api.listing(f"{api.scoped('queues')}?columns=name") is None:
         what = f"virtual host {api.vhost!r} does not exist yet, or the login has no access to it"
-        return Report(
-            (Check("broker", Verdict.UNKNOWN, what, f"`{cluster.command('cluster up')}` checks it"),)
-        )
+        return Report((Check("broker", Verdict.UNKNOWN, what, f"`{cluster.command('up')}` checks it"),))
     queues = api.queues()
     report = broker.check(cluster, api, queues)
     if probe and not report.refused:

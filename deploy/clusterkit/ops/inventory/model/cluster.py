@@ -202,7 +202,7 @@ class Cluster(Settings):
         """Return the shell command that shows the log of ``service``, or of ``container`` under Compose."""
         if self.service_backend == "compose":
             return f"docker compose --env-file {self.state_dir}/compose.env logs {container}"
-        return self.command("cluster logs", "--service", service)
+        return self.command("logs", "--service", service)
 
     @property
     def app(self) -> AppSource:

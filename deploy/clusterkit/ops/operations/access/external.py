@@ -33,7 +33,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     if node and routing and (missing := sorted(set(node.queues) - set(routing.queues))):
         raise BadInputError(
             f"nothing was exported: the queues {', '.join(missing)} of node {name!r} are not deployed",
-            next_step=cluster.command("cluster up"),
+            next_step=cluster.command("up"),
         )
     path = cluster_files.path_of_node(cluster, name)
     file, wheel = producers.start_export(cluster, "node", name, path, folder)
@@ -56,6 +56,6 @@ def _find(cluster: Cluster, name: str) -> WorkerNode | None:
         key = "`external_scheduler: true`" if name == "scheduler" else "`external: true` for the node"
         raise BadInputError(
             f"cluster {cluster.name!r} has no external node {name!r}. {hint}",
-            next_step=f"set {key} in the inventory, and run {cluster.command('cluster up')}",
+            next_step=f"set {key} in the inventory, and run {cluster.command('up')}",
         )
     return cluster.external.get(name)

@@ -62,7 +62,7 @@ def start_export(
         next_step = error.next_step
         # These errors advise a producer's program: to check a path, or to run this very export.
         if isinstance(error, NoClusterError) or isinstance(error.__cause__, AccessRefused | StoreLoginError):
-            next_step = f"deploy the {kind}'s credentials with {cluster.command('cluster up')}"
+            next_step = f"deploy the {kind}'s credentials with {cluster.command('up')}"
         raise ClusterUnreachableError(
             f"nothing was exported: {kind} {name!r} cannot connect to cluster {cluster.name!r}: {error}",
             next_step=next_step,

@@ -103,7 +103,7 @@ def upgrade(
             f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, which cannot be upgraded in place",
             next_step="to get the RabbitMQ version that clusterkit now installs, recreate the cluster:"
             f" save any messages ({cluster.command('queue dump')}),"
-            f" then run {cluster.command('cluster destroy')} and {cluster.command('cluster up')}",
+            f" then run {cluster.command('cluster destroy')} and {cluster.command('up')}",
         )
     if bundle_path:
         bundle.read(bundle_path)
@@ -202,7 +202,7 @@ def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> pla
     except InterruptedByUserError as error:
         raise InterruptedByUserError(
             str(error),
-            next_step=f"run {cluster.command('cluster up')} to bring back any node that was left drained or"
+            next_step=f"run {cluster.command('up')} to bring back any node that was left drained or"
             " stopped, then repeat this command for the remaining nodes",
         ) from error
 

@@ -118,7 +118,7 @@ def declare(cluster: Cluster, passwords: Secrets, progress: Progress) -> None:
         if "broker_url" in _unclaimed(servers):
             raise PreflightError(
                 f"the virtual host of broker_url lacks the cluster's exchange {MARKER}",
-                next_step=cluster.command("cluster up"),
+                next_step=cluster.command("up"),
             )
         done = _vhost(servers).declare()
         progress.done(f"users, policies and queues ({len(done)} differences)", changed=bool(done))
@@ -289,7 +289,7 @@ def _keys(cluster: Cluster, store: Any) -> Iterator[bytes]:
 
 
 def _moved(cluster: Cluster, what: str, *, can_force: bool = False) -> PreflightError:
-    force = f". If the old server is gone, run {cluster.command('cluster up', '--force')}"
+    force = f". If the old server is gone, run {cluster.command('up', '--force')}"
     return PreflightError(
         f"nothing was changed: {what}, so its waiting tasks or results would be left behind",
         next_step="undo that change. To switch servers, deploy a second cluster and import this one into it"

@@ -61,7 +61,7 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
         )
     if names:
         progress.notify(
-            f"skipping the unreachable hosts {names}; when they are back, run {cluster.command('cluster up')}"
+            f"skipping the unreachable hosts {names}; when they are back, run {cluster.command('up')}"
         )
     if unserved := sorted(_consumed(cluster) - _consumed(rest)):
         progress.notify(f"no reachable host consumes the queues {', '.join(unserved)}, so their tasks wait")
@@ -78,10 +78,10 @@ def offering_to_skip(cluster: Cluster, words: str, *arguments: str) -> Iterator[
         if not hosts:
             raise
         names = ", ".join(hosts)
-        if words == "cluster up" and _server_hosts(cluster).intersection(hosts):
+        if words == "up" and _server_hosts(cluster).intersection(hosts):
             release = cluster.command("release", _OPTION)
             error.next_step += (
-                f". `cluster up` needs every broker and result store host; {release} changes no server,"
+                f". `up` needs every broker and result store host; {release} changes no server,"
                 " and docs/howto/brokers.md says how to replace a lost host"
             )
         else:
@@ -182,7 +182,7 @@ def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequen
     except RedisError as error:
         raise DeployError(
             f"cannot record in the result store which hosts have missed a deployment: {error}",
-            next_step=f"check {cluster.command('cluster status')}, then run this command again",
+            next_step=f"check {cluster.command('status')}, then run this command again",
         ) from error
 
 

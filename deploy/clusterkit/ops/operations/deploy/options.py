@@ -65,7 +65,7 @@ class Options:
             if self.upgrade and target.build:
                 raise BadInputError(
                     f"--upgrade-dependencies needs a new build, but the cluster keeps release {target.build}",
-                    next_step=f"run {cluster.command('cluster up', '--unpin', '--upgrade-dependencies')}",
+                    next_step=f"run {cluster.command('up', '--unpin', '--upgrade-dependencies')}",
                 )
             return target
         known = ", ".join(dict.fromkeys(map(record.name_of, record.entries))) or "none"
@@ -83,7 +83,7 @@ class Options:
         if verb == "release":
             return ("release", *(("--app-source", self.source) if self.source else ()), *upgrade)
         if verb != "rollback":
-            return ("cluster up", *(("--unpin",) if self.unpin else ()), *upgrade)
+            return ("up", *(("--unpin",) if self.unpin else ()), *upgrade)
         entry = record.find(target.configuration)
         return ("rollback", record.name_of(entry)) if entry else ("rollback", target.build, "--code-only")
 

@@ -182,9 +182,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
     """
     current = Record.load(cluster).target
     if current is None:
-        raise ReleaseError(
-            "no release has been deployed to all hosts yet", next_step=cluster.command("cluster up")
-        )
+        raise ReleaseError("no release has been deployed to all hosts yet", next_step=cluster.command("up"))
     with contextlib.suppress(ReleaseError):
         return release.existing(cluster, current.id, targets)
     # A build runs the source's code here, so a history that came from the hosts must not choose the source.

@@ -426,7 +426,7 @@ class Deployment:
         watch = CrashWatch(cluster, step.outcome, playbook.app_secrets(cluster, self.ready.variables))
         advice, busy = self._probing()
         probes = checks.verify(cluster, self.progress, advice, but=busy, watch=watch)
-        logs = cluster.command("cluster logs", "--service", "scheduler")
+        logs = cluster.command("logs", "--service", "scheduler")
         checks.verify_scheduler(cluster, self.progress, f"the app may block during its start; check {logs}")
         self.record.reach_target()
         return probes

@@ -614,5 +614,5 @@ def _result_store(cluster: Cluster) -> Iterator[Redis]:
     except redis.exceptions.RedisError as error:
         raise ClusterUnreachableError(
             f"the result store of cluster {cluster.name!r} is not responding: {error}",
-            next_step=cluster.command("cluster status"),
+            next_step=cluster.command("status"),
         ) from error

@@ -163,7 +163,7 @@ def _releases(cluster: Cluster) -> Record:
         raise PreflightError(
             f"cannot take over cluster {cluster.name!r}: its hosts have no release history, so the version"
             " of the app to run is unknown; nothing was changed",
-            next_step=f"if the cluster was never deployed, run {cluster.command('cluster up')} instead;"
+            next_step=f"if the cluster was never deployed, run {cluster.command('up')} instead;"
             f" otherwise see {takeover.GUIDE}",
         )
     return record

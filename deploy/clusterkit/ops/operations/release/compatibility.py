@@ -102,7 +102,7 @@ def stranded(cluster: Cluster, withdrawn: Interface, current: Interface) -> str:
     return _section(
         "It may have sent calls that the old release cannot run. They are deferred, and fail after"
         f" {cluster.unknown_task_timeout} s unless you release a fix;"
-        f" {cluster.command('cluster status')} names them:",
+        f" {cluster.command('status')} names them:",
         (line for change in changes for line in change.lines(advice=False)),
     )
 

@@ -84,7 +84,7 @@ class Rollout:
     how: How
     plays: Plays
     old_tasks: Tasks
-    again: Sequence[str] = ("cluster up",)
+    again: Sequence[str] = ("up",)
     previous: Configuration | None = None
     outcome: Outcome = field(default_factory=playbook.Outcome)
     verdict: Verdict = ""

@@ -127,7 +127,7 @@ def _await_serving(cluster: Cluster, hosts: Sequence[str]) -> None:
         if time.monotonic() > deadline:
             raise DeployError(
                 f"the broker on {hosts[0]} does not serve after {_BOOT_TIMEOUT} s ({phases[hosts[0]]})",
-                next_step=cluster.command("cluster logs --service rabbitmq"),
+                next_step=cluster.command("logs --service rabbitmq"),
             )
         time.sleep(_POLL_INTERVAL)
 

@@ -73,7 +73,7 @@ def repair(
         if outcome.errors:
             raise outcome.errors[0]
         if outcome.remaining:
-            step, advice = outcome.remaining[0], cluster.command("cluster status")
+            step, advice = outcome.remaining[0], cluster.command("status")
             if step.act and step.loss and not accept_loss:
                 advice = f"to accept that loss, run {cluster.command('repair --accept-loss')}"
             raise ClusterUnhealthyError(f"not repaired: {step.cause}", next_step=advice)

@@ -165,7 +165,7 @@ def _wait(cluster: Cluster, servers: StoreServers, fault: str, is_done: Callable
 
 
 def _failure(cluster: Cluster, message: str) -> ClusterUnhealthyError:
-    return ClusterUnhealthyError(message, next_step=cluster.command("cluster logs", "--service", "valkey"))
+    return ClusterUnhealthyError(message, next_step=cluster.command("logs", "--service", "valkey"))
 
 
 def _changed(cluster: Cluster) -> ClusterUnhealthyError:

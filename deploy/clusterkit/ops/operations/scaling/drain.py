@@ -229,7 +229,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
     if host not in {mark.host for mark in drain_marks.marks(cluster)}:
         raise BadInputError(
             f"host {host!r} of cluster {cluster.name!r} is not drained, so there is nothing to undo",
-            next_step=f"if the host's services are stopped, start them with {cluster.command('cluster up')}",
+            next_step=f"if the host's services are stopped, start them with {cluster.command('up')}",
         )
     with cluster_lock(cluster):
         serving = drain_marks.without(loader.load(cluster.directory, cluster.root), but=host)

@@ -60,7 +60,7 @@ def stop(
             raise PreflightError(
                 f"nothing was stopped; {host} failed a safety check:",
                 [str(error)],
-                next_step=f"fix what {cluster.command('cluster status')} reports, and run the command again",
+                next_step=f"fix what {cluster.command('status')} reports, and run the command again",
             ) from error
         nodes = drain.Nodes(session.operator_app(cluster), cluster, host)
         if not force:
@@ -95,7 +95,7 @@ def start(cluster: Cluster, host: str, console: Console) -> Maintained:
         outcome = playbook.run(cluster, "host_start", _variables(cluster, host), progress)
         drain.resume_consuming(cluster, host)
         checks.verify(cluster, progress, partial(problems.probe_advice, cluster))
-        checks.verify_scheduler(cluster, progress, cluster.command("cluster logs", "--service", "scheduler"))
+        checks.verify_scheduler(cluster, progress, cluster.command("logs", "--service", "scheduler"))
         return Maintained(host, _affected(outcome), progress.seconds)
 
 

@@ -147,14 +147,14 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
             " so this command cannot give it a fixed size",
             next_step="change min and max of the node's `concurrency` in the inventory,"
             " or replace them with one number, then run"
-            f" {cluster.command('cluster up')} to apply it without a restart",
+            f" {cluster.command('up')} to apply it without a restart",
         )
     if pool not in RESIZED_POOLS:
         raise BadInputError(
             f"worker node {name!r} uses the {pool} pool, which cannot be resized while running",
             next_step="a solo node runs one task at a time: add hosts or nodes instead"
             if pool == "solo"
-            else f"change its concurrency in the inventory, then run {cluster.command('cluster up')}",
+            else f"change its concurrency in the inventory, then run {cluster.command('up')}",
         )
 
 

@@ -45,7 +45,7 @@ def of(cluster: Cluster) -> Existing:
         if getattr(cluster, key) and not getattr(urls, key):
             raise NoClusterError(
                 f"cluster {cluster.name!r} has not been deployed with its {key}",
-                next_step=cluster.command("cluster up"),
+                next_step=cluster.command("up"),
             )
     return urls
 

@@ -366,7 +366,7 @@ def _refuse_in_ci(cluster: Cluster) -> None:
     if in_ci() and belongs_in_git(cluster):
         raise PreflightError(
             f"a CI job cannot create {path_of(cluster)}: the cluster's secrets would be lost with the runner",
-            next_step=f"run {cluster.command('cluster up')} on your machine, then commit {VAULT_FILE}",
+            next_step=f"run {cluster.command('up')} on your machine, then commit {VAULT_FILE}",
         )
 
 

@@ -144,7 +144,7 @@ def stored(cluster: Cluster) -> Pki:
     with storage.opened() as file:
         if not file.content:
             raise PreflightError(
-                f"{storage.path} does not exist yet", next_step="run clusterkit cluster up to create it"
+                f"{storage.path} does not exist yet", next_step="run clusterkit up to create it"
             )
         state = _read(file.content, storage)
     return Pki(ca=state.bundle, ca_path=_ca_path(cluster), hosts=state.hosts, step=state.step)

@@ -50,12 +50,12 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
             durable.flush(file)
             raise InventoryError(
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
-                next_step=f"set `{key}: {value}` in that file, then run `{cluster.command('cluster up')}`",
+                next_step=f"set `{key}: {value}` in that file, then run `{cluster.command('up')}`",
             ) from error
     raise InventoryError(
         f"{cluster.directory}: worker node {node!r} was not found in group_vars/all",
         next_step=f"add `{{name: {node}, {key}: {value}}}` to `worker_nodes`, then run"
-        f" `{cluster.command('cluster up')}`",
+        f" `{cluster.command('up')}`",
     )
 
 

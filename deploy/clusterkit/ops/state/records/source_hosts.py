@@ -51,7 +51,7 @@ def refresh(cluster: Cluster, *, always: bool = False, timeout: float = 10) -> l
             changes = "; ".join(_changes(record, answer))
             problem = changes and (
                 f"{source} differs from the deployed hosts (seen {when}). To apply it, run"
-                f" {cluster.command('cluster up')}, which will {changes}"
+                f" {cluster.command('up')}, which will {changes}"
             )
         except InventoryError as error:
             cause = " ".join(str(error).split())
@@ -165,7 +165,7 @@ def require_all(cluster: Cluster) -> None:
             raise PreflightError(
                 "hosts_from has not given this clone all deployed hosts. Nothing was changed. This would:",
                 losses,
-                next_step=f"repair that inventory, or apply it with {cluster.command('cluster up')}",
+                next_step=f"repair that inventory, or apply it with {cluster.command('up')}",
             )
 
 

@@ -192,7 +192,7 @@ def fetch(cluster: Cluster, release_id: str) -> None:
             raise ReleaseError(
                 f"cannot download release {release_id} from the broker hosts, which store the release"
                 f" archives: {error}",
-                next_step=f"check that those hosts are up ({cluster.command('cluster status')}) and"
+                next_step=f"check that those hosts are up ({cluster.command('status')}) and"
                 f" retry, or build and deploy a new release with {cluster.command('release')}",
             ) from None
 

@@ -151,13 +151,13 @@ def _timeout_error(
     problem: Exception, refusal: Exception | None, seconds: float | None, *, of_task: bool
 ) -> errors.PublishTimeoutError:
     """Return the error of a publish. ``refusal`` is why it never had a connection, if so."""
-    next_step = "run clusterkit cluster status to check for alarms and full queues"
+    next_step = "run clusterkit status to check for alarms and full queues"
     if refusal is None:
         return errors.PublishTimeoutError(_describe(problem, seconds, of_task=of_task), next_step=next_step)
     is_certificate = causes.of(refusal) == causes.CERTIFICATE
     return errors.PublishTimeoutError(
         f"the broker cannot be reached: {causes.explained(refusal)}",
-        next_step="export this program's files again" if is_certificate else "run clusterkit cluster status",
+        next_step="export this program's files again" if is_certificate else "run clusterkit status",
     )
 
 

@@ -301,7 +301,7 @@ class _Group(CapturingProducer):
         self._refusal = self._refusal or (
             PublishTimeoutError(
                 "the broker refused the message: the queue is full",
-                next_step="run clusterkit cluster status to check for alarms and full queues",
+                next_step="run clusterkit status to check for alarms and full queues",
             )
             if reason == FULL
             else ChannelError(f"NO_ROUTE - {reason}", None, "Basic.return", 312)

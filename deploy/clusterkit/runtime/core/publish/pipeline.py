@@ -310,7 +310,7 @@ class Pipeline:
         raise PublishTimeoutError(
             f"the broker confirmed nothing for {self._timeout:g} s: {self._cause()};"
             f" the {len(self.unconfirmed)} unconfirmed messages may still run; resending can duplicate them",
-            next_step="run clusterkit cluster status to check for alarms and full queues",
+            next_step="run clusterkit status to check for alarms and full queues",
         ) from self._problem
 
     def _guarded(self, act: Callable[..., Any], *args: Any) -> None:

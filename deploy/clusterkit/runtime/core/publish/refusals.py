@@ -45,4 +45,4 @@ def explained(error: AccessRefused, app: Celery) -> NotAllowedError:
             else f" (and to those of {cluster.user_label}, if it lists any)"
         )
         missing = f"to create the queue, add it to `queues`{own} in the inventory"
-    return NotAllowedError(refused, next_step=f"{missing}, then run clusterkit cluster up")
+    return NotAllowedError(refused, next_step=f"{missing}, then run clusterkit up")

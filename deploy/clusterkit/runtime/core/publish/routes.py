@@ -78,7 +78,7 @@ class Router(celery.app.routes.Router):
             raise UnknownQueueError(
                 f"queue {queue!r} is not in the cluster file of this process, which has "
                 + ", ".join(self._cluster.queues),
-                next_step="add the queue to `queues` in the inventory, then run clusterkit cluster up",
+                next_step="add the queue to `queues` in the inventory, then run clusterkit up",
             ) from error
 
     def _plain(self, options: Any, route: Any) -> dict[str, Any] | None:

@@ -215,7 +215,7 @@ def failing_if_full(action: str) -> Iterator[None]:
             raise
         raise ClusterUnreachableError(
             f"cannot {action}: the result store is full",
-            next_step="raise `result_memory` in the inventory and run clusterkit cluster up (or enlarge the"
+            next_step="raise `result_memory` in the inventory and run clusterkit up (or enlarge the"
             " store of `result_url`), then try again. To remove waiting tasks without the store, run"
             " clusterkit queue dump",
         ) from error
@@ -230,13 +230,13 @@ def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAll
         )
     advice = (
         "in the inventory, a producer needs `results: true` to read results, `forget: true` to delete them,"
-        " and `results: true` or `chords: true` to send chords; then run clusterkit cluster up. No producer"
+        " and `results: true` or `chords: true` to send chords; then run clusterkit up. No producer"
         " may store a result, as `task_store_eager_result` does"
     )
     if _OF_REDBEAT.search(str(error)):
         key = "`schedule: true` for the producer" if cluster.producer else "`schedule_from_tasks: true`"
         advice = (
-            f"to use RedBeat's entries, set {key} in the inventory, and run clusterkit cluster up."
+            f"to use RedBeat's entries, set {key} in the inventory, and run clusterkit up."
             f" An entry's key is {PREFIX}NAME (docs/howto/schedule.md)"
         )
     return StoreRefusedError(

@@ -51,7 +51,7 @@ def unreachable_advice(setup: Setup, group: str, service: str) -> Manual:
             f" run `{setup.up}`"
         )
     # The fault may be on the way to them. Stopping them could cause the outage.
-    logs, again = setup.logs(service, *setup.group(group)), setup.run("cluster status", "--timeout", 300)
+    logs, again = setup.logs(service, *setup.group(group)), setup.run("status", "--timeout", 300)
     return Manual(f"check this machine's network and load, and the log with `{logs}`, then run `{again}`")
 
 

@@ -147,7 +147,7 @@ class Alert:
     expr: str | Callable[[Setup], str] | None = None
     """PromQL without the cluster label; "" if the cluster needs no such rule. With None, the alert fires for
     each ``subject`` for which the exporter finds an entry that has this alert (`clusterkit_problem`)."""
-    command: str | Callable[[Setup], Run] = "cluster status"
+    command: str | Callable[[Setup], Run] = "status"
     """The first command to run when investigating."""
     link: str = ""
     """The page of Flower that shows it. The default is the Overview, which lists the problems."""

@@ -68,7 +68,7 @@ def _drained_host(facts: Facts, queue: str) -> str:
 
 def _consumer_advice(setup: Setup, queue: str = "") -> Manual:
     if not (services := _services_of(setup, queue)):  # a monitor does not know the nodes
-        return Manual(f"run `{setup.run('cluster status')}`, and read `{setup.run('cluster logs')}`")
+        return Manual(f"run `{setup.run('status')}`, and read `{setup.run('logs')}`")
     is_external = services[0].removeprefix("worker-") in setup.exported
     first = "" if is_external else f"run `{setup.up}`; if the worker node is already running, "
     return Manual(str(setup.restart(*services, when=first)))
@@ -217,7 +217,7 @@ def _of_stalls(facts: Facts, *, is_certain: bool) -> Iterator[Finding]:
     reports, paused, setup = facts[Reports].by_node.values(), facts[Paused].queues, facts.setup
     rollback = setup.run("", *(facts.get(Deployments) or Deployments()).rollback or ("rollback",))
     advice = Manual(
-        f"check `{setup.run('cluster logs')}`. If a new release hangs, run `{rollback}`;"
+        f"check `{setup.run('logs')}`. If a new release hangs, run `{rollback}`;"
         " if the tasks are just slow, set their `clusterkit_stalled_after`"
     )
     for name, queue in facts[Queues].by_name.items():

@@ -78,7 +78,7 @@ def _failed(facts: Facts, service: str, *checks: Check) -> list[FailedCheck]:
 
 def _restart_store(setup: Setup, host: str) -> Manual:
     # `cluster restart` would stop at the master.
-    logs = setup.run("cluster logs", "--service", "valkey")
+    logs = setup.run("logs", "--service", "valkey")
     return Manual(
         f"check the log with `{logs}`; to restart it, on {host}: sudo systemctl restart clusterkit-valkey"
     )
@@ -177,7 +177,7 @@ def history_not_recorded(facts: Facts) -> Iterator[Finding]:
 @entry(Area.MONITORING, Edit, severity=Severity.REMARK)
 def history_too_small(facts: Facts) -> Iterator[Finding]:
     """A monitor's task history holds less than `history_days`, or will within a day."""
-    advice = f"raise history_max_mib or lower history_days, then run `{facts.setup.run('cluster up')}`"
+    advice = f"raise history_max_mib or lower history_days, then run `{facts.setup.run('up')}`"
     for host, remark in sorted(facts[ShortHistories].by_host.items()):
         if remark:
             yield Finding(

@@ -84,13 +84,13 @@ class Setup:
     @property
     def up(self) -> Run:
         """The command that starts stopped services and declares missing queues."""
-        return Run(("clusterkit", "compose", "up")) if self.backend == "compose" else self.run("cluster up")
+        return Run(("clusterkit", "compose", "up")) if self.backend == "compose" else self.run("up")
 
     def logs(self, service: str, *containers: str) -> Run:
         """Return the command that shows the log of ``service``, or under Compose of ``containers``."""
         if self.backend == "compose":
             return self._compose("logs", *(containers or (service,)))
-        return self.run("cluster logs", "--service", service)
+        return self.run("logs", "--service", service)
 
     def restart(self, *services: str, when: str = "") -> Remedy:
         """Return the remedy for ``services`` that run but do not work. ``when`` precedes the advice."""

@@ -148,7 +148,7 @@ def task_only_retries(facts: Facts) -> Iterator[Finding]:
         for task, series in report.retrying.items():
             if series["retries"] >= _RETRIES and series["seconds"] >= _RETRYING_AFTER:
                 by_task[series["queue"], task].append(series)
-    advice = Manual(f"find the reason for the retries with `{facts.setup.run('cluster logs')}`")
+    advice = Manual(f"find the reason for the retries with `{facts.setup.run('logs')}`")
     for (queue, task), nodes in sorted(by_task.items()):
         retries = sum(series["retries"] for series in nodes)
         seconds = max(series["seconds"] for series in nodes)

@@ -121,9 +121,7 @@ def node_not_consuming(facts: Facts) -> Iterator[Finding]:
     for name, (_, consumes) in consumption(expected, facts[Reports].by_node).items():
         if not consumes:
             node = name.partition("@")[0]
-            advice = (
-                f"run `{facts.setup.run('cluster status')}`, and read `{facts.setup.logs(f'worker-{node}')}`"
-            )
+            advice = f"run `{facts.setup.run('status')}`, and read `{facts.setup.logs(f'worker-{node}')}`"
             queues = expected.nodes.get(name) or expected.external[node][0]
             what = f"worker node {name} is down, or does not consume all of its queues"
             yield _of_node(name, what, Manual(advice), (*queues, NOTIFICATIONS))

@@ -197,7 +197,7 @@ def connected(app: Celery, file: ClusterFile) -> Iterator[Connection]:
     except (OSError, AMQPError, OperationalError) as error:
         raise ClusterUnreachableError(
             f"the broker is not responding, or denied access: {error!r}",
-            next_step="check clusterkit cluster status; clusterkit cluster up restores Flower's permissions",
+            next_step="check clusterkit status; clusterkit up restores Flower's permissions",
         ) from error
     finally:
         connection.collect()  # requeues the messages that were read

@@ -151,5 +151,5 @@ class Page(BaseHandler):
 def explained(error: ClusterkitError | RedisError) -> str:
     """Return the message of ``error``, followed by the next step."""
     if isinstance(error, RedisError):
-        return f"the result store failed: {error}. Next: check clusterkit cluster status"
+        return f"the result store failed: {error}. Next: check clusterkit status"
     return f"{error}. Next: {error.next_step}" if error.next_step else str(error)

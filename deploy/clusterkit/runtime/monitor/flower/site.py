@@ -166,7 +166,7 @@ class Site:
     def _get(self, path: str) -> Any:
         if not isinstance(items := self.broker.query(path), list):
             raise ClusterUnreachableError(
-                "RabbitMQ's HTTP API does not answer", next_step="check clusterkit cluster status"
+                "RabbitMQ's HTTP API does not answer", next_step="check clusterkit status"
             )
         return items
 

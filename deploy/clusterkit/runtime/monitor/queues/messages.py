@@ -187,7 +187,7 @@ class Reader:
                 raise ClusterUnreachableError(
                     f"the broker delivered {count} of {number} messages from queue {self._queue}, then none"
                     f" for {_DELIVERY_TIMEOUT:g} s; the command stopped partway",
-                    next_step="check clusterkit cluster status, then run the same command to resume",
+                    next_step="check clusterkit status, then run the same command to resume",
                 )
             yield message
 
@@ -339,7 +339,7 @@ def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> i
         raise ClusterkitError(
             f"cannot read queue {queue}: its policy is missing or overridden, so RabbitMQ would delete each"
             f" message after {limit + 1} reads",
-            next_step="remove any other policy that matches the queue, then run clusterkit cluster up",
+            next_step="remove any other policy that matches the queue, then run clusterkit up",
         )
     size: int | None = details.get("message_bytes")
     return size
@@ -363,9 +363,9 @@ def _must_exist(queue: str) -> Iterator[None]:
     except NotFound:
         raise BadInputError(
             f"there is no queue {queue!r} on the broker",
-            next_step="run clusterkit cluster up to declare it"
+            next_step="run clusterkit up to declare it"
             if queue == FAILED
-            else "run clusterkit cluster status to list the queues",
+            else "run clusterkit status to list the queues",
         ) from None
 
 
@@ -432,14 +432,14 @@ class Publisher:
         except amqp.exceptions.ChannelError as error:
             raise BadInputError(
                 f"the broker cannot route to queue {queue!r}: {error}",
-                next_step="run clusterkit cluster status; if the queue is missing, check that it is in the"
-                " inventory, then run clusterkit cluster up to declare it",
+                next_step="run clusterkit status; if the queue is missing, check that it is in the"
+                " inventory, then run clusterkit up to declare it",
             ) from error
         except (TimeoutError, amqp.exceptions.ConnectionError) as error:
             raise PublishTimeoutError(
                 f"the broker did not confirm a message within {_CONFIRM_TIMEOUT:g} s: an alarm is blocking"
                 f" publishers, or the broker cannot be reached. The message may have reached queue {queue}",
-                next_step="check clusterkit cluster status, then run the same command to resume",
+                next_step="check clusterkit status, then run the same command to resume",
             ) from error
         if queue in self._queues:
             body = None

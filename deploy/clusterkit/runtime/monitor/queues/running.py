@@ -25,7 +25,7 @@ Json = dict[str, Any]
 #: Seconds: for a reply, between polls of a sampler, and between the records of a solo node.
 TIMEOUT, _POLL, _SOLO_INTERVAL = 5.0, 0.2, 0.5
 _BUSIEST: Final = 15
-_STATUS: Final = "check clusterkit cluster status"
+_STATUS: Final = "check clusterkit status"
 NO_REPORTS: Final = "no worker node has reported to the result store in the last minute"
 _SILENT: Final = "does not answer: it is stopping or down"
 #: Pool -> what else keeps a node from answering.

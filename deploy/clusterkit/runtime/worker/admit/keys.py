@@ -84,7 +84,7 @@ class Keys(Policy):
             raise BadInputError(
                 f"task {min(rules)} has {task_keys.PREFIX}* options, which need a cluster's result store,"
                 " but this worker is not connected to a cluster",
-                next_step="start the worker with clusterkit cluster up,"
+                next_step="start the worker with clusterkit up,"
                 " or set CLUSTERKIT_CONFIG to the path of the cluster's connection file",
             )
         self._store = store_client(cluster, retry_for=0, timeout=_TIMEOUT) if self.tasks else None

@@ -67,7 +67,7 @@ def read(path: Path) -> int | Bounds:
     Raises:
         BadInputError: the file is missing or invalid.
     """
-    next_step = "run clusterkit cluster up to rewrite the file"
+    next_step = "run clusterkit up to rewrite the file"
     try:
         concurrency = json.loads(path.read_text(encoding="utf-8"))["concurrency"]
     except (OSError, ValueError, TypeError, KeyError) as error:

@@ -293,7 +293,7 @@ class Keeper:
             send_reject(request, requeue=True)
             return
         fate = "dead-lettered" if entry.is_held else "not kept"
-        advice = "check clusterkit cluster status"
+        advice = "check clusterkit status"
         logger.error(
             "Failed task %s is %s: cannot copy it to %s: %s; %s", task, fate, FAILED, problem, advice
         )

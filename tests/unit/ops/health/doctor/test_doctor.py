@@ -299,7 +299,7 @@ def test_reports_a_user_of_another_virtual_host_only_as_an_administrator(
 def test_fix_for_node_on_a_removed_host_is_a_systemctl_command(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     (found,) = (finding for finding in workers.unknown_node.check(facts) if "cpu@localhost" in finding.what)
-    assert "clusterkit cluster up" in found.fix  # localhost still has the broker
+    assert "clusterkit up" in found.fix  # localhost still has the broker
     inventory.hosts(THREE_HOSTS.replace("localhost", "h1"))
     (found,) = (
         finding

@@ -46,18 +46,15 @@ def test_export_rejects_a_producer_that_is_not_deployed(inventory: Inventory, tm
     inventory.settings(producers="producers: [{name: web}]")
     with pytest.raises(ClusterUnreachableError, match="producer 'web' cannot connect") as refused:
         producers.export(inventory.load(), "web", tmp_path / "out")
-    assert (
-        refused.value.next_step
-        == "deploy the producer's credentials with clusterkit cluster up --cluster test"
-    )
+    assert refused.value.next_step == "deploy the producer's credentials with clusterkit up --cluster test"
     assert not (tmp_path / "out").exists()
 
 
 @pytest.mark.parametrize(
     ("cause", "inner", "shown"),
     [
-        (TimeoutError(), "clusterkit cluster status", "clusterkit cluster status"),
-        (AccessRefused(), "run clusterkit producer export", "clusterkit cluster up --cluster test"),
+        (TimeoutError(), "clusterkit status", "clusterkit status"),
+        (AccessRefused(), "run clusterkit producer export", "clusterkit up --cluster test"),
     ],
 )
 def test_export_keeps_the_next_step_of_a_connection_error_unless_it_is_to_export(

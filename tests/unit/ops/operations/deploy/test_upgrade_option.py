@@ -31,5 +31,5 @@ def test_a_pinned_release_is_upgraded_only_with_unpin(inventory, tmp_path):
         Options(upgrade=True).target(cluster, record, "up")
     options = Options(upgrade=True, unpin=True)
     target = options.target(cluster, record, "up")
-    assert options.again(record, "up", target) == ("cluster up", "--unpin", "--upgrade-dependencies")
+    assert options.again(record, "up", target) == ("up", "--unpin", "--upgrade-dependencies")
     assert not Options(upgrade=True).target(cluster, record, "release").build

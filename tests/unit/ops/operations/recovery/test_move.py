@@ -34,7 +34,7 @@ from tests.unit.ops.operations.test_playbook_variables import QUIET
 RESULT, CHORD = "celery-task-meta-1", "celery-taskset-meta-1"
 DAY = 86_400
 RESUME = "run the same command to resume"
-STATUS = "check both clusters with {0} and {0}".format("clusterkit cluster status --cluster test")
+STATUS = "check both clusters with {0} and {0}".format("clusterkit status --cluster test")
 
 
 @pytest.fixture(scope="module")

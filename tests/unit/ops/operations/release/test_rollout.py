@@ -156,7 +156,7 @@ def start(monkeypatch: pytest.MonkeyPatch, record: Record) -> Start:
             app_variables=SimpleNamespace(save=lambda: None),
         )
         progress, plays = Progress("", [], Console(quiet=True)), {"worker": ["localhost"]}
-        again = {"up": ("cluster up",), "release": ("release",), "rollback": ("rollback", "new")}[how]
+        again = {"up": ("up",), "release": ("release",), "rollback": ("rollback", "new")}[how]
         step = Rollout(CLUSTER, ready, record, progress, how, plays, old, again)
         step.install()
         assert hosts.calls.pop() == "install new: release"

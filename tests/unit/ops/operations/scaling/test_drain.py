@@ -68,7 +68,7 @@ def test_undrain_rejects_a_host_that_is_not_drained(cluster: Cluster) -> None:
     drain_marks.unmark(cluster, "h2")
     with pytest.raises(BadInputError, match="'h2' of cluster 'test' is not drained") as refused:
         drain.undrain(cluster, "h2", CONSOLE)
-    assert "clusterkit cluster up" in refused.value.next_step
+    assert "clusterkit up" in refused.value.next_step
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from clusterkit.runtime.errors import BadInputError
     ("node", "message", "next_step"),
     [
         ("cpuu", "Did you mean 'cpu'", ""),
-        ("io", "the threads pool, which cannot be resized", "then run clusterkit cluster up --cluster test"),
+        ("io", "the threads pool, which cannot be resized", "then run clusterkit up --cluster test"),
         ("one", "the solo pool, which cannot be resized", "add hosts or nodes"),
         ("own", "autoscales its concurrency between 2 and 16", "change min and max"),
     ],

@@ -50,7 +50,7 @@ def test_access_refused_error_names_the_fix(role: str, reply: str, message: str,
     file = ClusterFile("shop", role, "amqp://", "redis://", ("default", "cpu"), "default", "shop:app")
     app = join(configure(Celery("unit", set_as_current=False)), file)
     error = refusals.explained(AccessRefused(reply), app)
-    assert (str(error), error.next_step.removesuffix(", then run clusterkit cluster up")) == (
+    assert (str(error), error.next_step.removesuffix(", then run clusterkit up")) == (
         message,
         next_step,
     )

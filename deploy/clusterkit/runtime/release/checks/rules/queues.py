@@ -43,7 +43,7 @@ def missing_queue(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     elif not cluster.derivation:
         remedy = f"add {missing} to the inventory's queues ({', '.join(cluster.queues)})"
     elif cluster.derivation.nodes:
-        remedy = f"deploy this version with {cluster.command('cluster up')}, which adds {missing}"
+        remedy = f"deploy this version with {cluster.command('up')}, which adds {missing}"
     else:
         remedy = f"add {missing} to a worker node's queues, add a node without `queues`"
     yield Fix(f"{remedy}, or change the queue in the app")
