@@ -1,6 +1,6 @@
 ---
-# Reports each host's units, edited files, broker phase, disk usage and clock to clusterkit.ops.health.services.
-# Raw instead of a module, because status runs often and must be cheap.
+# Reports each host's units, edited files, broker phase, suspended processes, disk usage and clock to
+# clusterkit.ops.health.services. Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
   tasks:
@@ -12,6 +12,7 @@
         if test -e "$1"; then
         grep -Hs . /run/clusterkit/*.edited;
         grep -s . /run/clusterkit-rabbitmq-heal/phase;
+        grep -ls '^State:.T' /proc/[0-9]*/status;
         df -Pk {{ cluster.home }} /var/log /tmp;
         grep -H '^X-Clusterkit' "$@";
         systemctl --no-pager --timestamp=unix show --property=Id,ActiveState,SubState,MainPID,ActiveEnterTimestamp "$@";

@@ -179,9 +179,12 @@ def test_status_waits_for_slow_servers_and_advises_no_outage(cluster: LocalClust
     with suspended(servers):
         impatient = checks.status_of(cluster.model, deadline=0)
     assert impatient.unknown == ("brokers", "worker nodes", "queues")
-    assert [
-        "--timeout 300" in problem and "cluster down" not in problem for problem in impatient.problems
-    ] == [True] * 2
+    causes = [finding for finding in impatient.findings if finding.id == "server-suspended"]
+    assert [[symptom.id for symptom in cause.symptoms] for cause in causes] == [
+        ["broker-unreachable"],
+        ["store-unreachable"],
+    ]
+    assert all(f"`kill -CONT {server.pid}`" in str(impatient.problems) for server in servers)
     with contextlib.ExitStack() as frozen:  # until the first attempt has failed
         frozen.enter_context(suspended(servers))
         patient = checks.status_of(cluster.model, deadline=WAIT_TIMEOUT, report=lambda _: frozen.close())
@@ -251,7 +254,7 @@ def test_logs_show_the_history_of_a_task(cluster: LocalCluster) -> None:
     shown = cluster.make("cluster-logs", f"TASK={command[1]}").stdout
     assert re.search(r"received, \d+\.\d+ s after gen\d+@\S+ sent it to ", shown)
     assert "Traceback (most recent call last)" in shown
-    assert "task state: FAILURE since" in shown
+    assert "task state: FAILED since" in shown
 
 
 @pytest.mark.gate
@@ -358,6 +361,8 @@ def test_down_keeps_messages_and_results_for_the_next_up(cluster: LocalCluster) 
     task_id = sent.stdout.split()[-1]
     cluster.make("cluster-down")
     assert cluster.processes() == []
+    (problem,) = cluster.status()["problems"]
+    assert problem.startswith("the cluster is down")
     stopped = cluster.run_client("submit.py", "tasks.probes.echo", '["x"]')
     assert stopped.returncode == 6, "the broker is down"
     cluster.up()

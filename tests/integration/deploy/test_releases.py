@@ -595,10 +595,11 @@ def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configurat
         failed = cluster.make("cluster-rollback", code=8).stderr
         broken.unlink()
         (restores,), (leaves,) = (
-            re.findall(f"the rollback {verb} (.*)", failed) for verb in ("restores", "leaves")
+            re.findall(f"the rollback {verb} (.*)", failed)
+            for verb in ("restores", "keeps the current values of")
         )
         assert {"environment.MODE", "worker_nodes.work.pool"} < set(restores.split("; "))
-        assert {"secrets.TOKEN", "queues.later"} < set(leaves.split("; "))
+        assert {"secrets.TOKEN", "queues.later"} <= set(leaves.split("; "))
         assert f"released  {good} " in follow(failed, "to finish the rollback, run")
         assert process("later") == ["good", "good", "of-bad", "prefork"]
         cluster.healthy()

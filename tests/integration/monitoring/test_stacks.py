@@ -280,9 +280,9 @@ def test_the_logs_of_a_task_end_with_its_recorded_state(node: Node, cluster: Liv
 
     assert printed(str(uuid.uuid4())).startswith("task state: UNKNOWN. No sender or worker has reported")
     task_id = node.start("deadlock")
-    eventually(lambda: "task state: STARTED since 20" in printed(task_id[:13]), what="it runs", every=0.5)
+    eventually(lambda: "task state: RUNNING since 20" in printed(task_id[:13]), what="it runs", every=0.5)
     node.finish(task_id)
-    eventually(lambda: "task state: SUCCESS since 20" in printed(task_id), what="it has ended", every=0.5)
+    eventually(lambda: "task state: SUCCEEDED since 20" in printed(task_id), what="it has ended", every=0.5)
 
 
 @on("prefork")

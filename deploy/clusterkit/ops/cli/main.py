@@ -285,9 +285,8 @@ def show_status(
     elif watch:
         status.watch(lambda: load_deployed(cluster, containers=True), status_of, as_json=as_json)
     else:
-        status.print_once(
-            status_of(load_deployed(cluster, containers=True, ask_source=True)), as_json=as_json
-        )
+        loaded = load_deployed(cluster, containers=True, ask_source=True)
+        status.print_once(status.with_counts(lambda: status_of(loaded), timeout), as_json=as_json)
 
 
 cluster_commands.command()(plan.plan)

@@ -26,6 +26,7 @@ from clusterkit.ops.remote.playbook import Task
 from clusterkit.ops.state import dev_session
 from clusterkit.runtime.contract.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
+from clusterkit.runtime.monitor.catalogue.hosts import Suspended
 from clusterkit.runtime.util import host_capacity
 
 if TYPE_CHECKING:
@@ -48,6 +49,9 @@ _EDITED: Final = re.compile(r"/([^/\s]+)\.edited:(.+): ")
 #: The healer's record (`broker_phase.RUNTIME_DIRECTORY`), and the seconds for which it counts.
 _PHASE: Final = re.compile(rf"^phase=(\d+) ({'|'.join(Phase)})", re.MULTILINE)
 _PHASE_LIFETIME: Final = 90
+#: A `grep` line for a process in the state T, and the same state in the process's `status` file.
+_SUSPENDED: Final = re.compile(r"^/proc/(\d+)/status", re.MULTILINE)
+_STATE_T: Final = b"\nState:\tT"
 #: A line of `df -Pk`: size and free space in KiB, and the mount point.
 _DISK: Final = re.compile(r"^\S+ +(\d+) +\d+ +(\d+) +\d+% +(/[^\r\n]*)", re.MULTILINE)
 #: What ssh and Ansible report when a host accepted the connection and then took too long.
@@ -127,7 +131,12 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             if host_capacity.is_full(int(free) * 1024, int(size) * 1024)
         },
         _edited(services, complete),
-        observed=(Phases({host: _phase(complete.get(host, "")) for host in cluster.group("brokers")}),),
+        observed=(
+            Phases({host: _phase(complete.get(host, "")) for host in cluster.group("brokers")}),
+            Suspended(
+                tuple((host, int(pid)) for host, text in complete.items() for pid in _SUSPENDED.findall(text))
+            ),
+        ),
     )
 
 
@@ -233,7 +242,14 @@ def of_supervisor(cluster: Cluster) -> Hosts:
         full_disks={(host, str(cluster.home)): disk.free}
         if host_capacity.is_full(disk.free, disk.total)
         else {},
+        observed=(Suspended(tuple((host, each.pid) for each in services if _is_suspended(each.pid))),),
     )
+
+
+def _is_suspended(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return _STATE_T in Path(f"/proc/{pid}/status").read_bytes()
+    return False
 
 
 def _records(directory: Path) -> Iterator[str]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rich.text import Text
 
 from clusterkit.ops.remote import playbook, session
-from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.attempts import State, word
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -95,11 +95,12 @@ def show_task(  # noqa: PLR0913 - options by name
     for note in _missing(cluster, searched, task["attempts"]):
         console.print(Text(f"note: {note}", style="yellow"), soft_wrap=True)
     state, last = task["state"], next(reversed(task["attempts"]), None)
+    shown = word(task["label"])
     if state in {State.PENDING, State.UNKNOWN}:
-        state = ". ".join([state, " ".join(task["notes"])]).strip()
+        shown = ". ".join([shown, " ".join(task["notes"])]).strip()
     elif last and state == last["state"] and (since := last["ended"] or last["started"]):
-        state += f" since {datetime.fromisoformat(since):%Y-%m-%d %H:%M:%S} UTC"
-    console.print(Text(f"task state: {readable(state)}"), soft_wrap=True)
+        shown += f" since {datetime.fromisoformat(since):%Y-%m-%d %H:%M:%S} UTC"
+    console.print(Text(f"task state: {readable(shown)}"), soft_wrap=True)
     _raise_if_incomplete(cluster, outcome)
 
 

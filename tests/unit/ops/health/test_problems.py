@@ -16,7 +16,7 @@ from clusterkit.ops.remote.management import Node
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
-from clusterkit.runtime.monitor.catalogue.hosts import Clocks
+from clusterkit.runtime.monitor.catalogue.hosts import Clocks, Suspended
 from clusterkit.runtime.monitor.catalogue.observations import (
     UNRESPONSIVE,
     Brokers,
@@ -154,6 +154,29 @@ def test_a_dead_host_is_one_cause_and_hides_no_other_fault(cluster: Cluster, nam
         ("node-silent cpu@h2", []),
     ]
     assert "`clusterkit cluster preflight --cluster test`" in found[0].fix
+
+
+def test_a_cluster_that_is_down_is_one_problem(cluster: Cluster) -> None:
+    services = [ServiceStatus(host, "rabbitmq", "stopped", 0, 0) for host in cluster.group("brokers")]
+    services += [service("valkey", "stopped"), service("worker-cpu", "fatal")]
+    silent = Unreachable({"brokers": "refused", "results": "refused"})
+    found = find(cluster, Services(tuple(services)), silent)
+    assert outline(found) == [("service-down cluster", ["broker-unreachable", "store-unreachable"])]
+    assert found[0].remedy.to_json()["arguments"] == setup_of(cluster).up.arguments
+    one_runs = Services((*services, service("flower", "running")))
+    assert len(find(cluster, one_runs, silent)) == len(services)
+
+
+@pytest.mark.parametrize(
+    ("process", "cause"), [(("h1", 7), "server-suspended"), (("h2", 7), ""), (("h1", 8), "")]
+)
+def test_only_its_own_suspended_process_explains_a_silent_store(
+    cluster: Cluster, process: tuple[str, int], cause: str
+) -> None:
+    services = Services((ServiceStatus("h1", "valkey", "running", 7, 60),))
+    (found,) = find(cluster, services, Suspended((process,)), Unreachable({"results": "timed out"}))
+    assert found.id == (cause or "store-unreachable")
+    assert ("run `sudo kill -CONT 7` on h1" in found.fix) == bool(cause)
 
 
 def test_a_stopped_service_explains_only_its_own_node(cluster: Cluster) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
 import subprocess
 from pathlib import Path
@@ -17,6 +19,7 @@ from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
 from clusterkit.ops.remote.timings import TaskRun
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
+from clusterkit.runtime.monitor.catalogue.hosts import Suspended
 from clusterkit.runtime.monitor.catalogue.observations import Services
 
 if TYPE_CHECKING:
@@ -149,6 +152,24 @@ def test_status_command_is_one_line_because_the_login_shell_may_be_csh() -> None
     assert "\n" not in command
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=True)
     assert done.stdout.startswith("now=")
+
+
+def test_finds_a_suspended_process(inventory: Inventory) -> None:
+    (play,) = yaml.safe_load((ROOT / "ansible" / "playbooks" / "status.yml").read_text())
+    (command,) = (part for part in play["tasks"][0]["ansible.builtin.raw"].split(";") if "/proc/" in part)
+    with subprocess.Popen(["sleep", "60"]) as process:
+        try:
+            process.send_signal(signal.SIGSTOP)
+            os.waitpid(process.pid, os.WUNTRACED)
+            listed = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False).stdout
+        finally:
+            process.kill()
+    outcome = Outcome({Task.QUERY_UNITS: {"h1": {"stdout": listed.replace("\n", "\r\n") + OUTPUT}}})
+    hosts = services.of_systemd(inventory.load(), outcome)
+    suspended = Facts(*hosts.observed)[Suspended].all
+    assert ("h1", process.pid) in suspended
+    assert ("h1", os.getpid()) not in suspended
+    assert set(services.of_units("h1", OUTPUT)) <= set(hosts.services)
 
 
 def test_services_are_stopped_without_supervisord_and_unknown_if_it_hangs(

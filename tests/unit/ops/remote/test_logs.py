@@ -83,10 +83,13 @@ def printed_for_task(
         for name, (begins, omitted, *entries) in searched.items()
     ]
     attempt = {"state": "STARTED", "node": node, "started": "1970-01-01T00:01:40+00:00", "ended": None}
-    monkeypatch.setattr(session, "describe_task", lambda *_: {"state": "STARTED", "attempts": [attempt]})
+    task = {"state": "STARTED", "label": "STARTED", "attempts": [attempt]}
+    monkeypatch.setattr(session, "describe_task", lambda *_: task)
     outcome, file = Outcome({Task.READ_LOGS: {"h1": {"services": [], "logs": found}}}, []), io.StringIO()
     logs.show_task(inventory.load(), "7", "", entries=9, console=Console(file=file), fetch=lambda *_: outcome)
-    return [line.rpartition("| ")[2] for line in file.getvalue().splitlines()[:-1]]
+    *lines, state = file.getvalue().splitlines()
+    assert state == "task state: RUNNING since 1970-01-01 00:01:40 UTC"
+    return [line.rpartition("| ")[2] for line in lines]
 
 
 def test_a_tasks_entries_keep_the_order_of_their_log(

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.cli.console import print_json, stdout
+from clusterkit.ops.cli.console import print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, InterruptedByUserError, report
 from clusterkit.runtime.util.plurals import counted
@@ -19,6 +19,22 @@ if TYPE_CHECKING:
 
 #: Seconds between updates of the live view.
 _WATCH_INTERVAL: Final = 3
+#: Seconds to wait for the counts of queues. RabbitMQ collects them every 5 s.
+_COUNTS_TIMEOUT: Final = 12.0
+
+
+def with_counts(query: Callable[[], Status], timeout: float) -> Status:
+    """Return the result of ``query``. Repeat it while a healthy broker lacks counts, as after `up`."""
+    deadline = time.monotonic() + min(timeout, _COUNTS_TIMEOUT)
+    found, is_first = query(), True
+    while not found.problems and not all(queue.counted for queue in found.queues):
+        if time.monotonic() >= deadline:
+            break
+        if is_first:
+            stderr.print("waiting for the broker to count the queues' messages")
+        time.sleep(1)
+        found, is_first = query(), False
+    return found
 
 
 def print_once(found: Status, *, as_json: bool) -> None:

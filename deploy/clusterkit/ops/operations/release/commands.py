@@ -142,7 +142,11 @@ class AppDeployment(Deployment):
             [self.configuration(secrets.of(self.cluster)), *filter(None, running)],
             code_only=not target.configuration,
         )
-        self.progress.notify(f"the rollback restores {restores}", f"the rollback leaves {leaves}")
+        self.progress.notify(
+            f"the rollback restores {restores}",
+            *([f"the rollback keeps the current values of {leaves}"] if leaves else []),
+            "the rollback does not undo the app's database migrations",
+        )
 
     def _prepare(self) -> prepare.Prepared:
         cluster = self.cluster

@@ -57,18 +57,18 @@ def of_rollback(
     if recorded is None:
         return (
             f"only {code}, because its configuration was not recorded",
-            "the inventory's variables, pools, limits and all other settings; migrations",
+            "all variables, pools, limits and other settings",
         )
     inventory, others = present[0], present[0].other_differences(recorded)
     if code_only:
-        return f"only {code}", "; ".join([*inventory.differences(recorded), *others, "migrations"])
+        return f"only {code}", "; ".join([*inventory.differences(recorded), *others])
     keys = list(dict.fromkeys(key for now in present for key in now.differences(recorded)))
     for node, scope in recorded.scopes.items():
         key = f"worker_nodes.{node}.concurrency"
         if key in others and node in inventory.scopes and inventory.scopes[node].pool != scope.pool:
             others.remove(key)
             keys.append(f"{key}, which follows the pool")
-    return "; ".join([code, *keys]), "; ".join([*others, "migrations"])
+    return "; ".join([code, *keys]), "; ".join(others)
 
 
 def show(rolled: RolloutResult, console: Console) -> None:

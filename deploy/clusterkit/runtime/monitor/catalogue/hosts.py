@@ -15,6 +15,7 @@ from clusterkit.runtime.monitor.catalogue.observations import (
     TIMED_OUT,
     UNREACHABLE,
     Services,
+    Unreachable,
 )
 from clusterkit.runtime.remedies import Manual, Run
 
@@ -54,6 +55,13 @@ class EditedFiles:
     """The host, name and files of each running service that started with other files than were deployed."""
 
     all: tuple[tuple[str, str, tuple[str, ...]], ...]
+
+
+@dataclass(frozen=True)
+class Suspended:
+    """The host and ID of each process that a signal has stopped, so that only SIGCONT lets it continue."""
+
+    all: tuple[tuple[str, int], ...]
 
 
 def _is_down(service: ServiceStatus) -> bool:
@@ -145,11 +153,44 @@ def stopped_for_another(services: Collection[ServiceStatus]) -> list[ServiceStat
     return [service for service in workers if service.state == "stopped" and node_of(service) in running]
 
 
+def _are_all_stopped(services: Collection[ServiceStatus]) -> bool:
+    """Return whether ``services`` are as `cluster down` leaves them. One that it had to kill has failed."""
+    stopped = sum(service.state == "stopped" for service in services)
+    return all(map(_is_down, services)) and stopped > max(len(services) // 2, 1)
+
+
+@entry(
+    Area.SERVICES,
+    Manual,
+    explains=("broker-unreachable", "store-unreachable"),
+    alerts=(alerts.SOURCE_MISSING,),
+)
+def server_suspended(facts: Facts) -> Iterator[Finding]:
+    """The broker or the result store does not answer, because a signal has stopped its process."""
+    setup, errors = facts.setup, facts[Unreachable].errors
+    for service in facts[Services].all:
+        group = next((group for group in errors if service.name in _SERVERS[group]), "")
+        if group and (service.host, service.pid) in facts[Suspended].all:
+            what = f"service {service.name} on {service.host} is suspended, as by SIGSTOP"
+            resume = f"kill -CONT {service.pid}"
+            where = f"`sudo {resume}` on {service.host}" if setup.on_hosts else f"`{resume}`"
+            advice = Manual(f"to let it continue, run {where}")
+            yield Finding(what, advice, f"{service.name}@{service.host}", service.host, (group,))
+
+
 @entry(Area.SERVICES, Run, explains=_OF_SERVICE, alerts=_MISSING)
 def service_down(facts: Facts) -> Iterator[Finding]:
     """A service is not running. Flower and a standby scheduler have no alert."""
     setup, services = facts.setup, facts[Services].all
     replaced = stopped_for_another(services)
+    known = [service for service in services if service.state not in NO_ANSWER]
+    if _are_all_stopped(known):
+        affects = dict.fromkeys(subject for service in known for subject in _affected(facts, service))
+        remedy = setup.up.worded("start it with")
+        yield Finding(
+            "the cluster is down, and none of its services runs", remedy, "cluster", "", (*affects,)
+        )
+        return
     for service in filter(_is_down, services):
         if service.state in NO_ANSWER or service in replaced:
             continue

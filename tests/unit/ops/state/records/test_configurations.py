@@ -56,7 +56,7 @@ def test_restores_variables_and_limits_but_not_secrets_and_sizes(read):
         ),
         (
             "log_level; secrets.TOKEN; worker_nodes.added; worker_nodes.added.queues;"
-            " worker_nodes.cpu.concurrency; migrations"
+            " worker_nodes.cpu.concurrency"
         ),
     )
     restores, leaves = summary.of_rollback("A", old, [new], code_only=True)
