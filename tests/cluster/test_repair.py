@@ -88,7 +88,7 @@ def test_one_repair_ends_a_power_cut_that_any_host_does_not_return_from(
 ) -> None:
     def recover(survivors: list[str]) -> None:
         assert "repaired  the brokers" in repairs.follow_status(cluster, survivors, *CAUSES)
-        assert repairs.repair(cluster) == NOTHING
+        assert repairs.repair(cluster, code=7) == NOTHING
 
     repairs.lose_host(cluster, lost, recover)
 
@@ -204,5 +204,5 @@ def test_a_rotated_password_causes_no_repair(cluster: LabCluster) -> None:
     change = f"{CTL} change_password -- {login.user}"
     with no_healer_acts(cluster), cluster.changed("h1", f"{change} other", f"{change} {login.password}"):
         assert checks(cluster, "h1", 4) == {"serving"}
-        assert repairs.repair(cluster) == NOTHING
+        assert repairs.repair(cluster, code=7) == NOTHING
     assert cluster.broker_pids() == before

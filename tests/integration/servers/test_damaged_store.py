@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
+from clusterkit.runtime.core.store import revokes
 from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
 
 
@@ -40,7 +43,9 @@ def damage(cluster, file, position):
 
 
 def kept_folder(cluster, done):
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert "repaired  the result store" in done.stdout, done.stdout + done.stderr
+    # On a busy machine, a service may need longer to reconnect than the command waits.
+    assert done.returncode == (7 if "\nproblem " in done.stdout else 0), done.stdout + done.stderr
     (folder,) = (path for path in cluster.home.glob("valkey/appendonlydir.*") if f"{path} " in done.stderr)
     return Path(folder)
 
@@ -67,10 +72,20 @@ def test_repair_keeps_the_damaged_files_and_the_data_before_the_damage(cluster):
 
 @pytest.mark.long
 def test_repair_starts_a_store_without_data_if_its_snapshot_is_damaged(cluster):
+    cluster.make("queue-pause", "QUEUE=io", "REASON=the API is down")
+    revoked = cluster.producer().send_task("tasks.probes.echo", [1], queue="io", countdown=3_600)
+    assert run(["clusterkit", "task", "revoke", revoked.id, "-y", "-c", cluster.directory]).returncode == 0
     (file,) = cluster.home.glob("valkey/appendonlydir/*.base.rdb")
     remedy = damage(cluster, file, file.stat().st_size - 4)  # its checksum
     damaged = file.read_bytes()
-    assert (kept_folder(cluster, run(remedy)) / file.name).read_bytes() == damaged
+    done = run(remedy)
+    assert (kept_folder(cluster, done) / file.name).read_bytes() == damaged
+    for command in re.findall(r"^ +(clusterkit .*)", done.stdout, re.MULTILINE):
+        run(shlex.split(command))  # an earlier test's task has finished, so its revoke fails
+    assert [pause["reason"] for pause in cluster.status()["paused"]] == ["the API is down"]
+    with session.store(cluster.model) as store:
+        assert revokes.has(store, [revoked.id])
+    cluster.make("queue-resume", "QUEUE=io")
     cluster.healthy()
     assert client.wait(cluster.producer().send_task("tasks.probes.echo", [3]), timeout=WAIT_TIMEOUT) == 3
     cluster.up()

@@ -73,13 +73,18 @@ def repair(cluster: LabCluster, *, code: int = 0) -> dict[str, list[str]]:
 
 
 def follow_status(cluster: LabCluster, survivors: list[str], *ids: str) -> str:
-    """Run the remedy of the status's first finding while the healers cannot help. Return its output."""
+    """Run the remedy of the status's first finding while the healers cannot help. Return its output.
+
+    The lost host remains a problem, so the command must exit with 7.
+    """
     remedy = first_finding(cluster, *ids)["remedy"]
     assert remedy["kind"] == "repair"
     with contextlib.ExitStack() as stack:
         for host in survivors:
             stack.enter_context(cluster.frozen(host, "rabbitmq-heal"))
-        return run(remedy["arguments"])
+        output = run(remedy["arguments"], code=7)
+    assert "\nproblem   " in output, "a repair has failed or is left"
+    return output
 
 
 def lose_host(

@@ -25,9 +25,10 @@ def observe(cluster: Cluster) -> Deployments:
     entries = [] if (cluster.state_dir / snapshot.BASELINE).exists() else audit.entries(cluster, _COMMANDS)
     ups = [entry for entry in entries if entry.command.split()[:2] == ["cluster", "up"]]
     is_refused = ups and not record.entries and ups[-1].code == ReleaseError.exit_code
-    pinned = record.pinned(cluster)
+    pinned, holder = record.pinned(cluster), lock.holder(cluster)
     return Deployments(
-        is_locked=bool(lock.holder(cluster)),
+        # A repair finishes no deployment, and must itself report an unfinished one.
+        is_locked=bool(holder and holder.command.split()[:2] != ["cluster", "repair"]),
         release=_release(record),
         up=_up(ups),
         rollback=next(map(record.way_to, record.lineage[-2:-1]), ()),

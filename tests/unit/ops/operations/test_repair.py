@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
+import time
+from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
-from clusterkit.ops.operations.repair import brokers, repair
+from clusterkit.ops.health import deployments
+from clusterkit.ops.operations.repair import brokers, forgotten, repair
 from clusterkit.ops.operations.repair.step import Step
-from clusterkit.ops.state import audit
+from clusterkit.ops.state import audit, lock
 from clusterkit.runtime.contract.broker_phase import FORCE_LOAD, QUERY, RESTART
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.monitor.catalogue import ENTRIES, Finding
+from clusterkit.runtime.remedies import Manual
 from tests.support.fakes.brokerphases import output, waiting
+from tests.unit.docs.test_documented_commands import parse
 from tests.unit.ops.conftest import HOSTS
 
 MAJORITY = {"h1": waiting("h1", "h1 h2"), "h2": waiting("h2", "h1 h2")}
@@ -23,6 +31,19 @@ SERVING = {host: output(host, "serving") for host in ("h1", "h2", "h3")}
 def cluster(inventory):
     inventory.hosts(HOSTS.replace("brokers: {hosts: {h1: }}", "brokers: {hosts: {h1: , h2: , h3: }}"))
     return inventory.load()
+
+
+def status(*ids):
+    findings = [Finding(name, Manual("act"), entry=ENTRIES[name]) for name in ids]
+    return Mock(findings=findings, problems=tuple(map(str, findings)))
+
+
+@pytest.fixture(autouse=True)
+def status_of(monkeypatch):
+    monkeypatch.setattr(repair.checks, "status_of", query := Mock(return_value=status()))
+    monkeypatch.setattr(repair.reachability, "check", Mock())
+    monkeypatch.setattr(repair, "_POLL_INTERVAL", 0)
+    return query
 
 
 @pytest.fixture
@@ -137,3 +158,85 @@ def test_a_failed_step_is_not_repeated_and_does_not_stop_the_others():
     assert (outcome.repaired, outcome.remaining, fail.call_count) == ((other, uncovered), (failing,), 1)
     assert [call.args[0] for call in confirm.call_args_list] == [[failing, other], [uncovered]]
     assert outcome.to_json()["errors"] == ["no"]
+
+
+@pytest.mark.parametrize(
+    ("answers", "statuses", "result"),
+    [
+        (SERVING, [status("store-unreachable")], "refused"),
+        (SERVING, [ClusterUnreachableError("no route")], "refused"),
+        (MAJORITY, [status("host-unreachable", "node-silent")], "partly done"),
+    ],
+    ids=["no repair applies", "the status fails", "a host stays down"],
+)
+def test_fails_while_any_problem_remains(cluster, hosts, answers, statuses, result):
+    hosts.answers, repair.checks.status_of.side_effect, show = answers, statuses, Mock()
+    with pytest.raises(ClusterUnhealthyError, match="still has"):
+        repair.repair(cluster, Mock(), show)
+    assert show.call_args.args[0].to_json()["problems"]
+    (entry,) = audit.entries(cluster, 1)
+    assert (entry.code, entry.result) == (7, result)
+
+
+def test_waits_for_the_other_services_to_reconnect_after_a_repair(cluster, hosts, status_of):
+    hosts.answers, status_of.side_effect = MAJORITY, [status("node-silent"), status()]
+    repair.repair(cluster, Mock(), Mock())
+    (entry,) = audit.entries(cluster, 1)
+    assert (entry.result, entry.message) == ("done", "Repaired: the brokers on h1, h2 serve again.")
+
+
+@pytest.mark.parametrize(("command", "is_locked"), [("repair", False), ("up", True)])
+def test_its_own_lock_hides_no_unfinished_deployment(cluster, monkeypatch, command, is_locked):
+    monkeypatch.setattr(sys, "argv", ["clusterkit", "cluster", command])
+    with lock.cluster_lock(cluster):
+        assert deployments.observe(cluster).is_locked == is_locked
+
+
+def log(cluster, command, verb="", subject="", **fields):
+    since = datetime.fromtimestamp(time.time() - fields.pop("days", 0) * 86_400, UTC).isoformat()
+    fields = {"verb": verb, "subject": subject, "result": "done" if verb else ""} | fields
+    audit.write(cluster, audit.AuditEntry(since, "ann", 1, command, "ok", 0, id=since, **fields))
+
+
+def repeats(cluster):
+    commands = forgotten.commands(cluster)
+    for command in commands:
+        parse(shlex.split(command)[1:], complete=True)
+    return [command.removeprefix("clusterkit ").removesuffix(" --cluster test") for command in commands]
+
+
+def test_lists_the_pauses_that_have_not_ended(cluster):
+    log(cluster, "queue pause default --reason earlier", "pause", "default")
+    log(cluster, "cluster destroy --yes")
+    log(cluster, "queue pause io --reason old", "pause", "io")
+    log(cluster, "page: queue resume io", "resume", "io")
+    log(cluster, "queue pause io --reason refused", "pause", "io", result="refused")
+    log(cluster, "queue pause removed --reason gone", "pause", "removed")
+    log(cluster, "queue pause -c test '--reason=the $API; is down' cpu", "pause", "cpu")
+    log(cluster, "page: queue pause cpu --reason second", "pause", "cpu", result="already so")
+    assert repeats(cluster) == ["queue pause cpu --reason 'the $API; is down'"]
+
+
+@pytest.mark.parametrize(
+    ("command", "selection"),
+    [
+        ("task revoke a1 b2 --cluster lab --yes", "a1 b2"),
+        ("task revoke --cluster=lab --terminate a1", "a1"),
+        ("page: revoke task a1", "a1"),
+        ("task revoke --job=prices -y", "--job prices"),
+        ("page: task revoke --job prices count=7", "--job prices"),
+        ("task revoke --job prices --state waiting", ""),
+        ("task revoke --task shop.remind", ""),
+        ("page: revoke task count=500", ""),
+    ],
+)
+def test_repeats_a_revoke_only_if_it_selects_the_same_tasks(cluster, command, selection):
+    log(cluster, command, "revoke")
+    assert repeats(cluster) == ([f"task revoke {selection} --yes"] if selection else [])
+
+
+def test_an_old_revoke_matters_only_while_a_queue_is_paused(cluster):
+    log(cluster, "task revoke a1", "revoke", days=30)
+    assert repeats(cluster) == []
+    log(cluster, "queue pause io --reason why", "pause", "io", days=29)
+    assert repeats(cluster) == ["queue pause io --reason why", "task revoke a1 --yes"]

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import confirm_steps, print_json, print_line
+from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
     from clusterkit.ops.operations.repair.repair import Outcome
@@ -30,7 +31,8 @@ def repair(
     Shows each cause, the action and what can be lost, and asks before it acts. Changes nothing on a healthy
     cluster. Needs only SSH access to a majority of the broker hosts.
 
-    Exits with 0 if nothing is left to repair, 5 if a repair failed, or 7 if a fault remains.
+    Exits with 0 if the cluster is then healthy, 5 if a repair failed, or 7 if any problem remains, such as
+    a host that is still down.
 
     \b
     Examples:
@@ -44,23 +46,40 @@ def repair(
     def confirm(steps: list[Step]) -> None:
         confirm_steps("\n\n".join(map(_describe, steps)), "a repair needs your confirmation", yes=yes)
 
+    def show_steps(outcome: Outcome) -> None:
+        if not as_json:
+            _show_steps(outcome, loaded.command("task search --state revoked"))
+
     def show(outcome: Outcome) -> None:
-        _show(outcome, loaded.command("cluster status"), as_json=as_json)
+        _show(outcome, as_json=as_json)
 
-    operation.repair(loaded, confirm, show, accept_loss=accept_loss)
+    operation.repair(loaded, confirm, show, accept_loss=accept_loss, on_steps=show_steps, report=stderr.print)
 
 
-def _show(outcome: Outcome, status: str, *, as_json: bool) -> None:
+def _show_steps(outcome: Outcome, search: str) -> None:
+    for step in outcome.repaired:
+        print_line(f"repaired  {step.result}")
+    for step in outcome.remaining:
+        print_line(_describe(step))
+    if outcome.repeat:
+        print_line("next      repeat the audit log's pauses and revokes, which the store may have lost:")
+        for command in outcome.repeat:
+            print_line(f"          {readable(command)}")
+    if outcome.repeat is not None:
+        print_line(
+            "note      the audit log may lack actions on Flower's pages, and has no IDs of tasks that the app"
+            f" or a filter revoked. `{search}` lists them for `task revoke`"
+        )
+
+
+def _show(outcome: Outcome, *, as_json: bool) -> None:
     if as_json:
         print_json(outcome)
         return
-    for step in outcome.repaired:
-        print_line(f"repaired  {step.cause}")
-    for step in outcome.remaining:
-        print_line(_describe(step))
-    if not outcome.remaining:
-        what = "nothing else" if outcome.repaired else "nothing"
-        print_line(f"{what} to repair; for other problems, run {status}")
+    for problem in outcome.problems:
+        print_line(f"problem   {problem}")
+    if not (outcome.problems or outcome.remaining or outcome.errors):
+        print_line(f"healthy   nothing {'else ' if outcome.repaired else ''}to repair")
 
 
 def _describe(step: Step) -> str:

@@ -90,7 +90,8 @@ def _boot_step(cluster: Cluster, reports: dict[str, Report], waiting: list[str])
             " declared, that is lost, with the queue's messages"
         )
     action = f"start them with the users, queues and policies that {chosen} has; the others rejoin later"
-    return Step(_WAITING, cause, action, partial(_boot, cluster, chosen, waiting), loss)
+    result = f"the brokers on {', '.join(waiting)} serve again"
+    return Step(_WAITING, cause, action, partial(_boot, cluster, chosen, waiting), loss, result)
 
 
 def _restart_step(cluster: Cluster, host: str, report: Report) -> Step:
@@ -99,7 +100,8 @@ def _restart_step(cluster: Cluster, host: str, report: Report) -> Step:
         return Step(name, cause, f"free space on the disk of {host}")
     is_single = len(cluster.group("brokers")) == 1
     loss = "the queues that a full disk has damaged; see docs/howto/brokers.md" if is_single else ""
-    return Step(name, cause, "restart it", partial(_restart, cluster, host), loss)
+    result = f"the broker on {host} serves again"
+    return Step(name, cause, "restart it", partial(_restart, cluster, host), loss, result)
 
 
 def _boot(cluster: Cluster, chosen: str, waiting: list[str]) -> None:

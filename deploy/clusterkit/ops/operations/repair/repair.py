@@ -2,19 +2,25 @@
 
 `cluster up` cannot do this job: it needs a build, a current clone and every server's host, and it would
 deploy unrelated edits in the middle of an incident.
+
+The status has the last word, because the repairs know only the faults that they can end.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.operations.repair import brokers, store
-from clusterkit.ops.remote import actions
+from clusterkit.ops.health import checks
+from clusterkit.ops.operations.repair import brokers, forgotten, store
+from clusterkit.ops.remote import actions, reachability, session
 from clusterkit.ops.state import lock
 from clusterkit.runtime.contract import actions as contract
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
+from clusterkit.runtime.monitor.catalogue.model import Area, Severity
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,6 +29,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.repair.step import Diagnose, Step
 
 REPAIRS: Final[tuple[Diagnose, ...]] = (brokers.diagnose, store.diagnose)
+#: Seconds for the other services to reconnect after a repair. The scheduler is the last to be active.
+_SETTLE_TIMEOUT: Final = checks.SCHEDULER_DEADLINE
+_POLL_INTERVAL: Final = 2.0
 
 
 @dataclass(frozen=True)
@@ -32,15 +41,21 @@ class Outcome:
     repaired: tuple[Step, ...]
     remaining: tuple[Step, ...]
     errors: tuple[ClusterkitError, ...] = ()
+    problems: tuple[str, ...] = ()
+    """The status's problems. It is asked only if no step remains or has failed."""
+    repeat: tuple[str, ...] | None = None
+    """The commands that repeat the audit log's pauses and revokes; None if the store has lost nothing."""
 
     @property
     def result(self) -> contract.Result:
         """The outcome, for the audit log and Flower's pages."""
         if self.repaired:
-            kind = contract.Outcome.PARTLY if self.remaining else contract.Outcome.DONE
-            return contract.Result(kind, f"Repaired: {'; '.join(step.cause for step in self.repaired)}.")
+            kind = contract.Outcome.PARTLY if self.remaining or self.problems else contract.Outcome.DONE
+            return contract.Result(kind, f"Repaired: {'; '.join(step.result for step in self.repaired)}.")
         if self.remaining:
             return contract.Result(contract.Outcome.REFUSED, f"Not repaired: {self.remaining[0].cause}.")
+        if self.problems:
+            return contract.Result(contract.Outcome.REFUSED, "No repair applies to the cluster's problems.")
         return contract.Result(contract.Outcome.ALREADY, "There was nothing to repair.")
 
     def to_json(self) -> dict[str, Any]:
@@ -49,25 +64,39 @@ class Outcome:
             "repaired": [step.to_json() for step in self.repaired],
             "remaining": [step.to_json() for step in self.remaining],
             "errors": [str(error) for error in self.errors],
+            "problems": list(self.problems),
+            "repeat": list(self.repeat or ()),
         }
 
 
-def repair(
+def repair(  # noqa: PLR0913 - options by name
     cluster: Cluster,
     confirm: Callable[[list[Step]], None],
     show: Callable[[Outcome], None],
     *,
     accept_loss: bool = False,
+    on_steps: Callable[[Outcome], None] = lambda _: None,
+    report: Callable[[str], None] = lambda _: None,
 ) -> None:
     """Repair the cluster, and ``show`` the outcome. ``confirm`` gets the next steps, and may raise.
+
+    ``on_steps`` gets the outcome before the status is asked, and ``report`` a line about each wait.
 
     Raises:
         PreflightError: another command has the lock, or no majority of the hosts accepts SSH.
         DeployError: a step failed.
-        ClusterUnhealthyError: a fault remains.
+        ClusterUnhealthyError: a fault remains, even one that no repair applies to.
     """
     with lock.cluster_lock(cluster) as entry, actions.shared(cluster, entry, "repair"):
         outcome = run(lambda: _diagnose(cluster), confirm, accept_loss=accept_loss)
+        if any(map(store.has_lost_data, outcome.repaired)):
+            session.merge_page_actions(cluster)
+            outcome = replace(outcome, repeat=tuple(forgotten.commands(cluster)))
+        entry.conclude(outcome.result)  # the operator may interrupt the wait
+        on_steps(outcome)  # before any wait, because a queue that has lost its pause is running tasks
+        if not outcome.errors and not outcome.remaining:
+            timeout = _SETTLE_TIMEOUT if outcome.repaired else 0
+            outcome = replace(outcome, problems=_problems(cluster, timeout, report))
         entry.conclude(outcome.result)
         show(outcome)
         if outcome.errors:
@@ -77,6 +106,32 @@ def repair(
             if step.act and step.loss and not accept_loss:
                 advice = f"to accept that loss, run {cluster.command('repair --accept-loss')}"
             raise ClusterUnhealthyError(f"not repaired: {step.cause}", next_step=advice)
+        if outcome.problems:
+            raise ClusterUnhealthyError(
+                f"cluster {cluster.name!r} still has {counted(len(outcome.problems), 'problem')}",
+                next_step="follow the advice given with each problem",
+            )
+
+
+def _problems(cluster: Cluster, timeout: float, report: Callable[[str], None]) -> tuple[str, ...]:
+    """Return the status's problems, as soon as there are none, or after ``timeout`` seconds.
+
+    A problem of a host does not end by itself, so it is not waited for.
+    """
+    deadline = time.monotonic() + timeout
+    report("checking the cluster" + (f", for up to {timeout:.0f} s" if timeout else ""))
+    while True:
+        try:
+            reachability.check(cluster)
+            status = checks.status_of(cluster, report=report)
+        except InterruptedByUserError:
+            raise
+        except ClusterkitError as error:
+            return (f"the cluster's health is unknown: {error}: {error.next_step}",)
+        areas = {finding.entry.area for finding in status.findings if finding.severity is Severity.PROBLEM}
+        if not areas or Area.HOSTS in areas or time.monotonic() >= deadline:
+            return status.problems
+        time.sleep(_POLL_INTERVAL)
 
 
 def _diagnose(cluster: Cluster) -> list[Step]:

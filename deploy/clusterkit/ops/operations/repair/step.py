@@ -28,6 +28,8 @@ class Step:
     """
     loss: str = ""
     """The confirmed data that ``act`` may lose. Unless this is empty, the step needs `--accept-loss`."""
+    result: str = ""
+    """What is true once ``act`` has succeeded."""
 
     def to_json(self) -> dict[str, str]:
         """Return the texts as a JSON-serialisable dict."""

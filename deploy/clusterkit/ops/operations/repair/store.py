@@ -54,6 +54,11 @@ def diagnose(cluster: Cluster) -> list[Step]:
     return steps
 
 
+def has_lost_data(step: Step) -> bool:
+    """Return whether the completed ``step`` may have cost the result store confirmed data."""
+    return bool(step.loss) and step.id in {store_servers.store_damaged.id, store_servers.store_master_lost.id}
+
+
 def _damage(cluster: Cluster, stores: Stores) -> StoreDamage:
     if all(store.phase == Phase.SERVING for store in stores.by_host.values()):
         return StoreDamage({})
@@ -66,13 +71,16 @@ def _promotion(cluster: Cluster, servers: StoreServers, stores: Stores, election
         return Step(problem, cause, f"no replica can be promoted yet: {election.doubt}")
     winner, master = stores.host_of(election.winner), stores.host_of(election.master)
     act = partial(_promote, cluster, servers, election)
+    result = "the result store has a master again"
     if not election.doubt:
-        return Step(problem, cause, f"promote the replica on {winner}, which has every confirmed write", act)
+        action = f"promote the replica on {winner}, which has every confirmed write"
+        return Step(problem, cause, action, act, result=result)
     loss = (
         f"the {_DATA} that {winner} lacks. No replica is known to have all of them ({election.doubt})."
         f" If the store on {master} can return, starting it loses nothing"
     )
-    return Step(problem, cause, f"promote the replica on {winner}, the furthest that is known", act, loss)
+    action = f"promote the replica on {winner}, the furthest that is known"
+    return Step(problem, cause, action, act, loss, result)
 
 
 def _promote(cluster: Cluster, servers: StoreServers, election: Election) -> None:
@@ -118,15 +126,16 @@ def _recovery(
     variables = {"store_host": host, "store_kept": kept, "store_cut": cut}
     act = partial(_recover, cluster, servers, (line, recovery), variables)
     action = f"keep the damaged files in {kept} on {host}, and start the store"
+    result = f"the result store on {host} serves again"
     if recovery is Recovery.FROM_MASTER:
-        return Step(problem, cause, f"{action} with a copy of the master's data", act)
+        return Step(problem, cause, f"{action} with a copy of the master's data", act, result=result)
     if cuttable:
         action, loss = f"{action} with the data before the damage", f"the {_DATA} after the damage"
     else:
-        action, loss = f"{action} without data", f"all {_DATA}"
+        action, loss = f"{action} without data. Then run `{cluster.command('up')}`", f"all {_DATA}"
     if silent := [other for other in stores.by_host if other not in damage.by_host]:
         loss += f". The store on {' and '.join(silent)} may have them, and loses them if it returns later"
-    return Step(problem, cause, action, act, f"{loss}. Queued tasks are not affected")
+    return Step(problem, cause, action, act, f"{loss}. Queued tasks are not affected", result)
 
 
 def _recover(
