@@ -22,7 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from clusterkit.runtime.bulk import arguments, submit_many
+    from clusterkit.runtime.bulk import SubmissionRefusedError, SubmissionTimeoutError, arguments, submit_many
     from clusterkit.runtime.client import connect, wait
     from clusterkit.runtime.configuration import configure
     from clusterkit.runtime.errors import (
@@ -31,12 +31,14 @@ if TYPE_CHECKING:
         ClusterUnreachableError,
         DeadLetterError,
         InterruptedByUserError,
+        JobRefusedError,
         MessageTooLargeError,
         NoClusterError,
         NotAllowedError,
         NotCallableError,
         PublishTimeoutError,
         RefusedError,
+        ResultsExpiredError,
         ResultTooLargeError,
         TaskFailedError,
         UnknownTaskError,
@@ -51,6 +53,7 @@ __all__ = [
     "ClusterkitError",
     "DeadLetterError",
     "InterruptedByUserError",
+    "JobRefusedError",
     "MessageTooLargeError",
     "NoClusterError",
     "NotAllowedError",
@@ -58,6 +61,9 @@ __all__ = [
     "PublishTimeoutError",
     "RefusedError",
     "ResultTooLargeError",
+    "ResultsExpiredError",
+    "SubmissionRefusedError",
+    "SubmissionTimeoutError",
     "TaskFailedError",
     "UnknownTaskError",
     "WaitTimeoutError",
@@ -74,6 +80,8 @@ __version__ = "1.0.0rc4.dev0"
 #: The module of each export that is not in `errors`.
 _MODULES = {
     "ClusterExecutor": "executor",
+    "SubmissionRefusedError": "bulk",
+    "SubmissionTimeoutError": "bulk",
     "arguments": "bulk",
     "configure": "configuration",
     "connect": "client",

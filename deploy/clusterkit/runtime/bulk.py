@@ -31,10 +31,9 @@ from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.core.publish import jobs
 from clusterkit.runtime.core.publish.frames import Maker
-from clusterkit.runtime.core.publish.jobs import JobRefusedError
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.core.publish.producer import AMQP
-from clusterkit.runtime.core.store.outcomes import Outcome, Results, ResultsExpiredError
+from clusterkit.runtime.core.store.outcomes import Outcome, Results
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
 
 if TYPE_CHECKING:
@@ -48,10 +47,8 @@ if TYPE_CHECKING:
 __all__ = [
     "WINDOW",
     "Completions",
-    "JobRefusedError",
     "Outcome",
     "Refused",
-    "ResultsExpiredError",
     "Submission",
     "SubmissionRefusedError",
     "SubmissionTimeoutError",
@@ -317,7 +314,9 @@ def submit_many(  # noqa: PLR0913
     seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
     try:
-        _send(Maker(app, task, options), pipeline, map(split, iterable), submission, counter, on_progress)
+        # The start of the job identifies an item's call, however many runs of the script send it.
+        maker = Maker(app, task, options, counter.progress.job.started if counter.progress else None)
+        _send(maker, pipeline, map(split, iterable), submission, counter, on_progress)
     except BaseException as error:
         if counter.progress:
             counter.progress.try_saving()

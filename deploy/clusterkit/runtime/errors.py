@@ -17,6 +17,7 @@ __all__ = [
     "ClusterkitError",
     "DeadLetterError",
     "InterruptedByUserError",
+    "JobRefusedError",
     "MessageTooLargeError",
     "NoClusterError",
     "NotAllowedError",
@@ -24,6 +25,7 @@ __all__ = [
     "PublishTimeoutError",
     "RefusedError",
     "ResultTooLargeError",
+    "ResultsExpiredError",
     "TaskFailedError",
     "UnknownTaskError",
     "WaitTimeoutError",
@@ -78,6 +80,14 @@ class ResultTooLargeError(BadInputError, EncodeError):
 
 class NotCallableError(BadInputError):
     """`ClusterExecutor` cannot run a function: workers cannot import it or are not allowed to call it."""
+
+
+class JobRefusedError(BadInputError):
+    """A job cannot be resumed, because its name belongs to a job with another task or other items."""
+
+
+class ResultsExpiredError(BadInputError):
+    """Some tasks have no result, and were sent so long ago that their results may have expired."""
 
 
 class ClusterUnreachableError(ClusterkitError):

@@ -242,7 +242,7 @@ def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalClust
 def test_dropped_message_can_be_restored_from_its_file(cluster: LocalCluster) -> None:
     put(cluster, "default", b"{", task="tasks.probes.echo", id="dropped-1")
     before = wait_for_dead_letter(cluster, "dropped-1")
-    assert "Drop 1 of 1" in clusterkit(cluster, "failed", "drop", "--dead", "dropped-1", code=2).stderr
+    assert "drop 1 of 1" in clusterkit(cluster, "failed", "drop", "--dead", "dropped-1", code=2).stderr
     done = json.loads(clusterkit(cluster, "failed", "drop", "--dead", "dropped-1", "--yes", "--json").stdout)
     assert listed(cluster) == []
     clusterkit(cluster, "queue", "load", done["file"])

@@ -10,6 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import Submission, submit_many
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.monitor.history import results
 from tests.integration.monitoring.test_actions import audited, ended, press, shows
@@ -56,6 +58,8 @@ def _recording(cluster: LiveCluster, app: Celery) -> None:
             return ECHO in web.get("tasks?search=hello").text
 
         eventually(is_recording, what="the history records", cluster=cluster, every=1)
+    with session.store(cluster.model) as store:  # a revoke asks only the nodes that have reported
+        eventually(lambda: len(counters.read(store)) >= 2, what="both nodes report", cluster=cluster)
 
 
 def revoke(cluster: LiveCluster, *variables: str, code: int = 0) -> dict[str, Any]:
@@ -76,9 +80,15 @@ def test_one_command_stops_a_job_and_leaves_its_failures_to_be_retried(
     job = submit_many(SLEEP, [-1] * 2 + [0] * 40 + [3_600] * 2 + [0] * 156, app=app, queue="default", job="a")
     for index in (42, 43):
         shows(page, f"/task/{job.id(index)}", "RUNNING")
-    ran = stored(cluster, job)["SUCCESS"]  # prefetched tasks can overtake each other
+
+    def successes() -> int:
+        """Return their number once the page and the store agree. Prefetched tasks can overtake each other."""
+        shown = shows(page, "/jobs", "Running", "2 failed", "2 running")
+        count = stored(cluster, job)["SUCCESS"]
+        return count if f"{count + 2} of 200" in shown and f"{count} succeeded" in shown else 0
+
+    ran = eventually(successes, what="the page counts the stored results", cluster=cluster)
     finished, left = ran + 2, 198 - ran
-    shows(page, "/jobs", "Running", f"{finished} of 200", f"{ran} succeeded", "2 failed", "2 running")
     assert page.get_by_role("progressbar", name="of a").get_attribute("aria-valuenow") == str(finished)
     browser.check_layout(page, "jobs")
     page.get_by_role("link", name="2 failed").click()
@@ -89,7 +99,9 @@ def test_one_command_stops_a_job_and_leaves_its_failures_to_be_retried(
     assert f"Job a is at {finished} of 200" in listed
     printed = set(re.findall(rf"{job.id(0)[:8]}\S*", listed))
     assert printed == {job.id(0), job.id(1)}
-    assert f"Revoke {left} tasks of cluster" in cluster.make("task-revoke", "JOB=a", code=2).stderr
+    unconfirmed = " ".join(cluster.make("task-revoke", "JOB=a", code=2).stderr.split())
+    assert f"nothing was revoked: this command would revoke {left} tasks of cluster" in unconfirmed
+    assert "repeat the command with --yes" in unconfirmed
     assert "there is no job 'b'" in cluster.make("task-revoke", "JOB=b", "YES=1", code=2).stderr
     assert revoke(cluster, f"ID={printed.pop()}", code=1)["result"] == "too late"
 
@@ -97,10 +109,11 @@ def test_one_command_stops_a_job_and_leaves_its_failures_to_be_retried(
     assert (done["revoked"], done["running"], done["result"]) == (left - 2, 2, "partly done")
     assert app.send_task(ECHO, [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
     assert revoke(cluster, "JOB=a", "STATE=running", "TERMINATE=1")["revoked"] == 2
-    eventually(lambda: not stored(cluster, job)[""], what="all have ended", cluster=cluster, every=0.5)
-    assert stored(cluster, job) == {"SUCCESS": ran, "FAILURE": 2, "REVOKED": left}
+    ends = {"SUCCESS": ran, "FAILURE": 2, "REVOKED": left}
+    eventually(lambda: stored(cluster, job) == ends, what=f"the results are {ends}", cluster=cluster)
     shows(page, "/jobs", "Revoked", "200 of 200 (100 %)", f"{left} revoked")
-    assert [outcome for _, outcome in audited(page, job.id(199))] == ["partly done"]
+    entries = eventually(lambda: audited(page, job.id(199)), what="the revoke is audited")
+    assert [outcome for _, outcome in entries] == ["partly done"]
 
     assert json.loads(cluster.make("failed-retry", "JOB=a", "JSON=1").stdout)["retried"] == 2
     assert unrelated[:13] in cluster.make("failed-list").stdout
@@ -124,7 +137,8 @@ def test_flower_revokes_the_matches_that_it_has_counted_and_then_the_whole_job(
     eventually(lambda: later in page.request.get(f"/tasks?search={mark}").text(), what="it is listed")
     browser.confirm(page, "Revoke")
     assert ended(page).startswith(f"Done. Tasks with search {mark}: 60 revoked, and will not start.")
-    assert audited(page, f"revoke --search {mark} count=60") == [("admin", "done")]
+    entries = eventually(lambda: audited(page, f"revoke --search {mark} count=60"), what="it is audited")
+    assert entries == [("admin", "done")]
     with session.store(cluster.model) as store:
         assert all(revokes.has(store, [task_id]) for task_id in matches)
         assert not revokes.has(store, [later, other, job.id(0)])
@@ -164,7 +178,8 @@ def test_no_task_of_a_job_of_100_000_starts_after_its_revoke(cluster: LiveCluste
         def progress() -> dict[str, Any]:
             return web.get("jobs?format=json").json()["jobs"][0]
 
-        eventually(lambda: not progress()["counts"]["not in the history"], what="all are listed", every=2)
+        unlisted = itemgetter("just sent", "not in the history")
+        eventually(lambda: not any(unlisted(progress()["counts"])), what="all are listed", every=2)
         assert progress()["ends"]
         views = [web.get(path).elapsed.total_seconds() for path in ("jobs", "tasks?job=large")]
         sent = time.monotonic()

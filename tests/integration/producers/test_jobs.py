@@ -17,26 +17,29 @@ from kombu.exceptions import EncodeError
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import bulk, client
-from clusterkit.runtime.bulk import JobRefusedError, ResultsExpiredError, Submission, arguments, submit_many
+from clusterkit.runtime.bulk import Submission, arguments, submit_many
 from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.core.store import outcomes, revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
+    JobRefusedError,
     MessageTooLargeError,
     NotAllowedError,
     RefusedError,
+    ResultsExpiredError,
     WaitTimeoutError,
 )
 from tests.support.clusters.livecluster import LiveCluster
-from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
+from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 
 pytestmark = [pytest.mark.live_services("worker-default"), pytest.mark.gate]
 LIVE = {"producers": [{"name": "web"}, {"name": "blind", "results": False}]}
 QUEUE = "io"
-ECHO = "tasks.probes.echo"
+ECHO, FAIL = "tasks.probes.echo", "tasks.probes.fail"
 Submit = Callable[..., Submission]
 
 
@@ -92,9 +95,32 @@ def test_resends_only_items_without_a_confirm_or_a_state(
     job = job_records.read(store, name)
     store.set(job_records.unconfirmed_key(job), "[[2, 5], [8, 10]]")
     operator.backend.store_result(first.id(3), None, "STARTED")
+    resumed_at = time.time()
     assert submit(range(10)).resumed == 6
+    assert job_records.last_sent(store, job) >= resumed_at
     assert sent_items(cluster, 4) == [2, 4, 8, 9]
     assert job_records.unconfirmed(store, job) == []
+
+
+def test_an_item_that_fails_twice_is_listed_and_retried_once(
+    submit: Submit, cluster: LiveCluster, operator: Celery, name: str
+) -> None:
+    def run() -> Submission:
+        submission = submit("abc", task=FAIL, queue="default")
+        assert [outcome.state for _, outcome in submission.as_completed(WAIT_TIMEOUT)] == ["FAILURE"] * 3
+        return submission
+
+    first, store = run(), operator.backend.client
+    store.set(job_records.unconfirmed_key(job_records.read(store, name)), "[[1, 2]]")
+    operator.backend.forget(first.id(1))
+    assert run().resumed == 2
+    for _ in range(2):  # separate calls, although they have the same ID and arguments
+        operator.send_task(FAIL, ["d"], queue="default", task_id=name)
+    eventually(lambda: cluster.waiting(FAILED) == 6, what="each failure is kept", cluster=cluster)
+    listed = json.loads(cluster.make("failed-list", "JSON=1").stdout)
+    assert sorted(task["id"] for task in listed["failed"]) == sorted([*map(first.id, range(3)), name, name])
+    retried = json.loads(cluster.make("failed-retry", "ALL=1", "JSON=1").stdout)
+    assert (listed["duplicates"], retried["retried"], retried["duplicates"]) == (1, 5, 1)
 
 
 def test_an_interrupted_run_records_its_confirms(
@@ -131,7 +157,7 @@ def test_a_refused_item_has_failed_and_the_next_run_sends_it(
 @pytest.mark.parametrize(
     ("items", "options", "difference"),
     [
-        ([1, 2, 3], {"task": "tasks.probes.fail"}, f"the task '{ECHO}', not 'tasks.probes.fail'"),
+        ([1, 2, 3], {"task": FAIL}, f"the task '{ECHO}', not '{FAIL}'"),
         ([1, 2, 3, 4], {}, "3 items, not 4"),
         ([1, 2], {}, "3 items, not 2"),
         ([1, 2, 4], {}, "other items"),

@@ -1,4 +1,4 @@
-"""A job's script is killed five times. After a release and one `failed retry`, it has a loop's results."""
+"""A job has the results of a plain loop, although its script or the result store's master is killed."""
 
 from __future__ import annotations
 
@@ -10,19 +10,23 @@ import subprocess
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
 
 import pytest
 
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote import session
-from clusterkit.runtime.bulk import WINDOW
+from clusterkit.runtime import bulk, client
 from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
+from tests.support.servers import resultstore
 
 BROKEN = (APP_MODULES / "jobsapp.py").read_text()
 FIXED = BROKEN.replace("IS_FIXED = False", "IS_FIXED = True")
@@ -81,7 +85,7 @@ def kill_and_resume(
     twice = {number for number, times in before.items() if times > 1}
     assert before.keys() == set(range(count))
     assert twice <= outstanding
-    assert counted(fixed=True).keys() == set(bad)
+    assert counted(fixed=True) == Counter(bad)
     MEASUREMENTS.append(
         f"a job of {count:,} items, killed five times: {len(twice):,} ran twice"
         f" ({before.total() - count:,} extra runs), of at most {len(outstanding):,} unconfirmed"
@@ -128,4 +132,53 @@ def test_a_killed_job_of_100_000_items_resumes(shared: LocalCluster, tmp_path: P
         (source / "jobsapp.py").write_text(FIXED)
         shared.make("cluster-release")
 
-    kill_and_resume(shared, runs, 100_000, WINDOW, release)
+    kill_and_resume(shared, runs, 100_000, bulk.WINDOW, release)
+
+
+@pytest.mark.long
+@pytest.mark.live_services
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize("phase", ["sending", "collecting"])
+def test_a_job_outlasts_a_failover_of_the_result_store(
+    live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, phase: str, fault: signal.Signals
+) -> None:
+    count = 2_000
+    monkeypatch.setattr(bulk, "PROGRESS_INTERVAL", 0)
+    live.start()
+    with (
+        resultstore.running(tmp_path, replicated=True) as store,
+        closing(Workers(live, "default", tmp_path, "jobsapp")) as workers,
+    ):
+
+        def with_store(file: ClusterFile, role: str) -> ClusterFile:
+            own = store.file(role)
+            return replace(file, result_url=own.result_url, result_master=own.result_master)
+
+        def reach(current: str, item: int) -> None:
+            if (current, item) == (phase, 100):
+                store.processes[master].send_signal(fault)
+
+        def submit() -> bulk.Submission:
+            return bulk.submit_many(
+                app.signature("jobs.price", kwargs={"factor": 3}, queue="default"),
+                range(count),
+                job="prices",
+                window=50,
+                on_progress=lambda _, sent: reach("sending", sent),
+            )
+
+        master, workers.file = store.master(), with_store(workers.file, "worker")
+        (tmp_path / "modules/jobsapp.py").write_text(FIXED)
+        cluster_files.write(with_store(live.file("producer"), "producer"), tmp_path / "producer.json")
+        app = client.connect(path=tmp_path / "producer.json", timeout=WAIT_TIMEOUT)
+        job = submit()
+        workers.launch(ENTRY, "--concurrency", "1", "--loglevel", "WARNING", CLUSTERKIT_APP="jobsapp:app")
+        prices = []
+        for index, outcome in job.as_completed(2 * WAIT_TIMEOUT):
+            prices.append((index, outcome.get()["price"]))
+            reach("collecting", len(prices))
+        assert store.master() != master
+        assert sorted(prices) == [(number, number * 3) for number in range(count)]
+        again = submit()
+        assert (again.resumed, again.id(0)) == (count, job.id(0))
+        assert len((tmp_path / "runs").read_text().splitlines()) == count

@@ -36,6 +36,12 @@ def test_the_package_exports_every_error() -> None:
     assert defined - {"EncodeError", "OperationalError"} == {*errors.__all__} <= {*clusterkit.runtime.__all__}
 
 
+@pytest.mark.parametrize("name", MODULES)
+def test_the_package_exports_the_errors_of_every_public_module(name: str) -> None:
+    exports = importlib.import_module(f"clusterkit.runtime{name}").__all__
+    assert {export for export in exports if export.endswith("Error")} <= {*clusterkit.runtime.__all__}
+
+
 def test_importing_the_package_does_not_import_celery() -> None:
     code = (
         "import sys, clusterkit.runtime; sys.exit(any(name in sys.modules for name in ('celery', 'kombu')))"

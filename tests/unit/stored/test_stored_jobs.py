@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 
 import pytest
@@ -27,6 +28,23 @@ def test_opens_the_job(store):
     assert (job.task, job.total, job.has_results) == ("shop.price", 3, True)
     assert job_records.unconfirmed(store, job) == [range(1, 3)]
     assert job.digest == jobs.digest(Celery(set_as_current=False), job.task, {}, JOB_CALLS)
+
+
+@pytest.mark.parametrize(
+    ("item", "other"),
+    [
+        ({1: "a"}, {"1": "a"}),
+        ([{"a": {None: 1}}], [{"a": {"null": 1}}]),
+        ({1: "a", "2": "b"}, {"1": "a", 2: "b"}),
+        ([[1], (1,)], [(1,), [1]]),
+    ],
+)
+def test_the_digest_differs_for_items_with_the_same_json(item, other):
+    def digest(value):
+        return jobs.digest(Celery(set_as_current=False), "shop.price", {}, [((value,), {})])
+
+    assert json.dumps(item) == json.dumps(other)
+    assert digest(copy.deepcopy(item)) == digest(item) != digest(other)
 
 
 def test_refuses_a_newer_job(store):

@@ -108,6 +108,14 @@ def confirm(question: str, refusal: BadInputError, declined: str) -> None:
         raise InterruptedByUserError(declined)
 
 
+def confirm_action(action: str, declined: str) -> None:
+    """Prompt for confirmation of ``action``, such as "drop 3 tasks". Raise the errors of `confirm`."""
+    refusal = BadInputError(
+        f"{declined}: this command would {action}", next_step="to confirm, repeat the command with --yes"
+    )
+    confirm(f"{action[0].upper()}{action[1:]}?", refusal, declined)
+
+
 def confirm_steps(steps: str, warning: str, *, yes: bool) -> None:
     """Print the planned ``steps``, then prompt for confirmation unless ``yes`` is true.
 

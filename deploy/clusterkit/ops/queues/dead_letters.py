@@ -310,6 +310,7 @@ def replay_each(  # noqa: PLR0913 - those of `replay`
             total.left + done.left,
             total.succeeded + done.succeeded,
             total.chords | done.chords,
+            total.duplicates + done.duplicates,
         )
     if refusal and not (total.queues or total.succeeded):
         raise refusal

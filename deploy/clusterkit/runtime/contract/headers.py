@@ -12,7 +12,7 @@ SENT: Final = "clusterkit-sent"
 #: On a retry: `SENT` of the call's first message. It relates the retries of one call to each other without
 #: comparing the clocks of the producer and the worker.
 FIRST_SENT: Final = "clusterkit-first-sent"
-#: On a replay: `publish_ids.origin` of the earlier message.
+#: On a replay: `publish_ids.origin` of the earlier message. On a job's task: the start of the job.
 ORIGIN: Final = "clusterkit-origin"
 #: The id of the release that chose the arguments: that of the worker or scheduler that sent the message.
 #: A copy, a replay and a retry with the same arguments keep the header. Other producers send none.

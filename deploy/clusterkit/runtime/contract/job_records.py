@@ -108,6 +108,18 @@ def unconfirmed_key(job: Job) -> str:
     return f"{JOBS}unconfirmed:{job.prefix}"
 
 
+def sent_key(job: Job) -> str:
+    """Return the key of the Unix time at which a sender last stored its confirms, by the sender's clock."""
+    return f"{JOBS}sent:{job.prefix}"
+
+
+def last_sent(store: Any, job: Job) -> float:
+    """Return the Unix time of `sent_key`, or else the start of the job."""
+    with contextlib.suppress(ValueError, TypeError):
+        return float(store.get(sent_key(job)))
+    return job.started
+
+
 def read(store: Any, name: str) -> Job | None:
     """Return the job called ``name``, or None. ``store`` is a Redis client.
 

@@ -13,7 +13,7 @@ from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.monitor.history.queries import Filter
+from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
 from clusterkit.runtime.monitor.history.tasks import VIEWS
 from clusterkit.runtime.util.suggest import did_you_mean
 
@@ -34,7 +34,7 @@ class Part(NamedTuple):
     """Of its segment in the bar. Only finished tasks have one."""
 
 
-#: "waiting" includes the delayed tasks, and the counts also have `UNSENT` and `UNRECORDED`.
+#: "waiting" includes the delayed tasks, and the counts also have `UNSENT`, `NEW` and `UNRECORDED`.
 PARTS: Final = {
     "succeeded": Part("SUCCESS", "green"),
     "ignored": Part("IGNORED", "blue"),
@@ -47,7 +47,9 @@ PARTS: Final = {
     "waiting": Part("WAITING"),
     "unknown": Part("UNKNOWN"),
 }
-UNSENT, UNRECORDED = "not sent", "not in the history"
+UNSENT, NEW, UNRECORDED = "not sent", "just sent", "not in the history"
+#: Seconds in which the event of a confirmed task reaches the broker, with room for a busy producer.
+_ANNOUNCEMENT: Final = 5
 #: The ends of a run. A revoke says nothing about the job's rate.
 _RAN: Final = (State.SUCCESS, State.FAILURE, State.IGNORED)
 #: The rate is that of the shortest of these periods, in seconds, in which enough tasks have ended.
@@ -66,7 +68,7 @@ class Progress(TypedDict):
     total: int
     finished: int
     counts: dict[str, int]
-    """By the keys of `PARTS`, `UNSENT` and `UNRECORDED`."""
+    """By the keys of `PARTS`, `UNSENT`, `NEW` and `UNRECORDED`."""
     label: str
     colour: str
     is_open: bool
@@ -101,7 +103,9 @@ def read(store: Redis, history: History, job: Job) -> Progress:
     missing = max(job.total - sum(counts.values()), 0)
     unsent, is_revoked = _unsent(store, job) if missing else (0, False)
     unsent = min(unsent, missing)  # the sender records its confirms only now and then
-    counts |= {UNSENT: 0 if is_revoked else unsent, UNRECORDED: missing - unsent}
+    unlisted = missing - unsent
+    new = unlisted if unlisted and _is_just_sent(store, history, job) else 0
+    counts |= {UNSENT: 0 if is_revoked else unsent, NEW: new, UNRECORDED: unlisted - new}
     counts["revoked"] += unsent if is_revoked else 0
     finished = min(sum(counts[name] for name, part in PARTS.items() if part.colour), job.total)
     label, colour = _label(counts, finished)
@@ -130,8 +134,14 @@ def _unsent(store: Redis, job: Job) -> tuple[int, bool]:
     return sum(map(len, spans)), is_revoked
 
 
+def _is_just_sent(store: Redis, history: History, job: Job) -> bool:
+    """Return whether the recorder has yet to read the job's latest tasks. A longer lag is a gap."""
+    recorded_until = max(history.coverage().until, time.time() - MAX_LAG)
+    return recorded_until < job_records.last_sent(store, job) + _ANNOUNCEMENT
+
+
 def _label(counts: dict[str, int], finished: int) -> tuple[str, str]:
-    is_waiting = counts["waiting"] or counts["received"] or counts["retrying"]
+    is_waiting = counts["waiting"] or counts["received"] or counts["retrying"] or counts[NEW]
     if counts["running"] or (is_waiting and finished):
         return "Running", "blue"
     if is_waiting:
@@ -166,15 +176,20 @@ def _estimate(history: History, job: Job, remaining: int) -> float | None:
 
 def share(job: Progress) -> str:
     """Return words such as `400 of 1,000 (40 %)`. Only a finished job has 100 %."""
-    percent = 100 * job["finished"] // job["total"] if job["total"] else 100
+    if not job["total"]:
+        return "no items"
+    percent = 100 * job["finished"] // job["total"]
     return f"{job['finished']:,} of {job['total']:,} ({percent} %)"
 
 
 def sentence(job: Progress) -> str:
     """Return the progress in words."""
+    if not job["total"]:
+        return f"Job {job['name']} has no items."
     parts = [f"{count:,} {name}" for name, count in job["counts"].items() if count]
     end = f" It ends in about {duration(max(round(job['ends'] - time.time()), 1))}." if job["ends"] else ""
-    return f"Job {job['name']} is at {share(job)}: {', '.join(parts) or 'no items'}.{end}"
+    lag = " New tasks are listed after a few seconds." if job["counts"][NEW] else ""
+    return f"Job {job['name']} is at {share(job)}: {', '.join(parts)}.{end}{lag}"
 
 
 def bar(job: Progress) -> Iterator[tuple[str, float, float]]:

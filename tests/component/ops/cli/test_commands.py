@@ -139,7 +139,8 @@ def test_failed_commands_refuse_a_missing_or_invalid_selection(
 
 
 def test_failed_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
-    with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
+    message = "^nothing was dropped: this command would drop 3 of 9 dead letters of cluster 'test'"
+    with pytest.raises(BadInputError, match=message) as refusal:
         failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=False)
     assert "repeat the command with --yes" in refusal.value.next_step
     failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=True)

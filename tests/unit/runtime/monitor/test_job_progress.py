@@ -10,6 +10,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -85,6 +86,34 @@ def test_a_job_is_not_finished_while_the_history_lacks_tasks(store: Any, job: Jo
 
 
 @pytest.mark.parametrize(
+    ("sent_ago", "recorded_ago", "words", "label"),
+    [
+        (1, 2, "90 just sent. New tasks are listed after a few seconds.", "Waiting"),
+        (20, 0, "90 not in the history.", "Not all sent"),
+        (600, 700, "90 not in the history.", "Not all sent"),
+    ],
+    ids=["not read yet", "events lost", "recorder stopped"],
+)
+def test_tasks_are_just_sent_until_the_recorder_has_caught_up(  # noqa: PLR0913, PLR0917
+    store: Any, job: Job, tmp_path: Path, sent_ago: int, recorded_ago: int, words: str, label: str
+) -> None:
+    history, now = record(tmp_path / "history"), time.time()
+    store.set(job_records.sent_key(job), now - sent_ago)
+    with closing(Writer(history.path).database) as database, database:
+        database.execute("UPDATE progress SET until = ?", (now - recorded_ago,))
+    with mock.patch.object(job_progress, "time", mock.Mock(time=lambda: now)):
+        progress = job_progress.read(store, history, replace(job, started=now - 3_600))
+    assert job_progress.sentence(progress) == f"Job prices is at 0 of 100 (0 %): 10 not sent, {words}"
+    assert progress["label"] == label
+
+
+def test_an_empty_job_has_no_percentage(store: Any, job: Job, tmp_path: Path) -> None:
+    progress = job_progress.read(store, record(tmp_path / "history"), replace(job, total=0))
+    assert (job_progress.share(progress), progress["is_open"]) == ("no items", False)
+    assert job_progress.sentence(progress) == "Job prices has no items."
+
+
+@pytest.mark.parametrize(
     "case",
     [(0, 1, 50), (0, 300, 15_000), (1_000, 1, None)],
     ids=["fast", "slow", "stalled"],
@@ -93,9 +122,10 @@ def test_the_end_follows_from_the_recent_rate(
     store: Any, job: Job, tmp_path: Path, case: tuple[int, int, int | None]
 ) -> None:
     ago, every, left = case
+    now = time.time()
     before_a_pause = ran(job, range(10), ago=100_000)
     events = [*before_a_pause, *ran(job, range(10, 50), ago, every), *waiting(job, range(50, 90))]
-    history, now = record(tmp_path / "history", events), time.time()
+    history = record(tmp_path / "history", events)
     with closing(Writer(history.path).database) as database, database:  # the clock of the estimate
         database.execute("UPDATE progress SET until = (SELECT max(updated) FROM tasks)")
     ends = job_progress.read(store, history, job)["ends"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
-from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
+from clusterkit.ops.cli.console import confirm_action, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.actions import Outcome, Result
@@ -97,13 +97,20 @@ def list_failed(
       clusterkit failed list --dead
     """
     from clusterkit.ops.queues import dead_letters
+    from clusterkit.runtime.monitor.queues.replay import call_of
 
     wanted = Selection((), task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead)
     source, totals = selection.source, list[int]()
     gap = _warn_of_gap(loaded, source)
     groups, newest = Groups(), list[dict[str, Any]]()
+    calls, duplicates = set[bytes | None](), 0
     for _, failed in dead_letters.read(loaded, selection, _warn, totals.append, _slow_progress()):
+        call = call_of(failed)
+        if call and call in calls:
+            duplicates += 1
+            continue
+        calls.add(call)
         groups.add(failed)
         newest.append(failed.to_json(redact=redact))
         if 0 < 2 * limit < len(newest):
@@ -113,6 +120,7 @@ def list_failed(
     rows = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
     if as_json:
         counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
+        counts |= {"duplicates": duplicates} if duplicates else {}
         print_json({"groups": rows, "failed": newest, **counts} | ({"incomplete": gap} if gap else {}))
         return
     if newest:
@@ -124,6 +132,8 @@ def list_failed(
         print_line(f"The newest {len(newest)} of {groups.total} {source.noun}s. Next: {', '.join(steps)}")
     else:
         print_line(_UNKNOWN if gap else f"no {source.noun}s" + (" match" if totals[0] else ""))
+    if duplicates:
+        print_line(f"Further failures of the same tasks, not listed or retried: {duplicates}")
     if source == FAILURES and (number := dead_letters.count(loaded)):
         print_line(f"Dead letters, not listed here: {number}. See {loaded.command(DEAD.command('list'))}")
 
@@ -260,6 +270,7 @@ def retry(
         _warn(f"{counted(number, 'dead letter')} not retried; see {loaded.command(DEAD.command('list'))}")
     if as_json:
         counts = {"retried": done.number, "queues": dict(done.queues), "left": dict(done.left)}
+        counts |= {"duplicates": done.duplicates} if done.duplicates else {}
         still_open = [
             chord for chord, outlook in done.chords.items() if outlook is chord_outlook.Outlook.OPEN
         ]
@@ -271,12 +282,16 @@ def retry(
 
 
 def _show_replayed(done: Replayed, nothing: str) -> None:
+    from clusterkit.runtime.monitor.queues.replay import MERGED
+
     for queue, number in sorted(done.queues.items()):
         print_line(f"{number} retried in queue {queue}")
     for why, number in done.left.items():
         print_line(f"{number} skipped: {why}")
     if done.succeeded:
         print_line(f"{done.succeeded} removed without a retry: already succeeded after a redelivery")
+    if done.duplicates:
+        print_line(f"{done.duplicates} {MERGED}")
     if not (done.queues or done.left or done.succeeded):
         print_line(nothing)
 
@@ -354,9 +369,8 @@ def drop(
 def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool) -> None:
     if yes:
         return
-    question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"
-    refusal = BadInputError(question, next_step="to confirm, repeat the command with --yes")
-    confirm(question, refusal, "nothing was dropped")
+    action = f"drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}"
+    confirm_action(action, "nothing was dropped")
 
 
 def _select(

@@ -6,7 +6,14 @@ import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.cli.console import confirm, print_json, print_line, print_warnings, single_phase, stderr
+from clusterkit.ops.cli.console import (
+    confirm_action,
+    print_json,
+    print_line,
+    print_warnings,
+    single_phase,
+    stderr,
+)
 from clusterkit.ops.cli.tasks.reporting import reported
 from clusterkit.ops.remote import pages, session
 from clusterkit.runtime.contract.actions import Outcome
@@ -101,7 +108,6 @@ def _confirmed(
     if unfinished:
         effect = revoking.KILL_EFFECT if revoker.terminate else revoking.EFFECT
         stderr.print(readable(f"{target.subject}. {effect}"), markup=False, emoji=False, highlight=False)
-        question = f"{verb.capitalize()} {counted(len(unfinished), 'task')} of cluster {cluster.name!r}?"
-        refusal = BadInputError(question, next_step="to confirm, repeat the command with --yes")
-        confirm(question, refusal, "nothing was revoked")
+        action = f"{verb} {counted(len(unfinished), 'task')} of cluster {cluster.name!r}"
+        confirm_action(action, "nothing was revoked")
     return target._replace(ids=unfinished) if target.words else target

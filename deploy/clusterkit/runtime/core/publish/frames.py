@@ -29,6 +29,7 @@ from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.amqp.publishing import BaseProducer
 from clusterkit.runtime.contract import message_size, size_limits
+from clusterkit.runtime.contract.headers import ORIGIN
 from clusterkit.runtime.core.publish import argsrepr
 from clusterkit.runtime.core.publish.pipeline import Message, target
 from clusterkit.runtime.core.publish.producer import CapturableAMQP, other_pool
@@ -155,9 +156,14 @@ def captured(app: Celery) -> Iterator[list[Captured]]:
 
 
 class Maker:
-    """Builds messages for one task (or task name) and one set of ``apply_async`` options."""
+    """Builds messages for one task (or task name) and one set of ``apply_async`` options.
 
-    def __init__(self, app: Celery, task: celery.Task | str, options: Mapping[str, Any]) -> None:
+    ``origin`` is the value of their header `ORIGIN`, if they need one.
+    """
+
+    def __init__(
+        self, app: Celery, task: celery.Task | str, options: Mapping[str, Any], origin: float | None = None
+    ) -> None:
         if app.conf.task_always_eager:
             raise BadInputError(
                 "cannot send messages while task_always_eager is on",
@@ -168,6 +174,7 @@ class Maker:
         self._app = app
         self._task = task
         self._options = dict(options)
+        self._origin = origin
         self._connection = app.connection_for_write()
         self._largest = size_limits.largest(app)
         self._check = internals.argument_check(task)
@@ -222,6 +229,8 @@ class Maker:
             self._task.apply_async(args, dict(kwargs), **options)  # type: ignore[arg-type, unused-ignore]
         # A task-sent event, if enabled, is the second message.
         captured = producer.captured[0]
+        if self._origin is not None:  # as an option, it would replace the headers of the task's route
+            captured.content.headers[ORIGIN] = self._origin
         self.declare = captured.declare
         return captured
 

@@ -14,6 +14,7 @@ import hashlib
 import json
 import os
 import pickle
+import time
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -30,10 +31,10 @@ from clusterkit.runtime.core.publish.pipeline import WINDOW
 from clusterkit.runtime.core.store.backend import Backend, store_of
 from clusterkit.runtime.core.store.connection import failing_if_full, without_retries
 from clusterkit.runtime.core.store.outcomes import Results, reaching_store
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, JobRefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from clusterkit.runtime.contract.job_records import Job
 
@@ -41,14 +42,15 @@ if TYPE_CHECKING:
 Call: TypeAlias = "tuple[Sequence[Any], Mapping[str, Any]]"
 #: The unconfirmed items for which a resumed job looks for a stored state. The killed run's window is unknown.
 _IN_DOUBT: Final = 10 * WINDOW
-
-
-class JobRefusedError(BadInputError):
-    """A job cannot be resumed, because its name belongs to a job with another task or other items."""
+#: The types that JSON keeps, besides `list` and `dict`.
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 def digest(app: Celery, task: Any, options: Mapping[str, Any], calls: Iterable[Call]) -> str:
     """Return the SHA-256 digest of ``calls``, as the messages of ``task`` would have them.
+
+    It also covers the types that JSON loses, so `{1: "a"}` differs from `{"1": "a"}`. The task may see that
+    difference, because a route can choose another serializer, and a custom `apply_async` can encode the keys.
 
     Raises:
         TypeError, EncodeError: a call cannot be sent. A note has its index.
@@ -65,26 +67,46 @@ def digest(app: Celery, task: Any, options: Mapping[str, Any], calls: Iterable[C
         try:
             if check:
                 check(*args, **kwargs)
-            body = _serialized(
-                internals.converted_arguments(task, args, kwargs), serializer, is_custom=is_custom
-            )
+            call = internals.converted_arguments(task, args, kwargs)
+            body, is_json = _serialized(call, serializer, is_custom=is_custom)
             if not (is_compressed or is_custom):
                 message_size.check(body, name, largest)
         except (TypeError, EncodeError) as error:
             error.add_note(f"submit_many: item {index} is invalid, so nothing was sent")
             raise
         total.update(b"%d:%b" % (len(body), body))
+        if is_json:
+            total.update("".join(_lost_types(call)).encode())
     return total.hexdigest()
 
 
-def _serialized(call: Call, serializer: str, *, is_custom: bool) -> bytes:
+def _serialized(call: Call, serializer: str, *, is_custom: bool) -> tuple[bytes, bool]:
+    """Return ``call`` as bytes, and whether they are JSON."""
     try:
-        body: bytes = ensure_bytes(dumps(call, serializer=serializer)[2])
+        body = ensure_bytes(dumps(call, serializer=serializer)[2])
     except EncodeError:
         if not is_custom:
             raise
-        return pickle.dumps(call, protocol=5)  # only hashed, never loaded
-    return body
+        return pickle.dumps(call, protocol=5), False  # only hashed, never loaded
+    return body, serializer == "json"
+
+
+def _lost_types(call: Call) -> Iterator[str]:
+    """Yield the position and the type of each key and value in ``call`` that JSON has no type for."""
+    args, kwargs = call
+    values = [*args, *kwargs.values()]
+    for position, value in enumerate(values):  # nested values are appended during the loop
+        kind = type(value)
+        if kind in _SCALARS:
+            continue
+        if kind not in {list, dict}:
+            yield f"<{position} {kind.__name__}>"
+        if isinstance(value, dict):
+            keys = enumerate(map(type, value))
+            yield from (f"<{position}.{number} {key.__name__}>" for number, key in keys if key is not str)
+            values += value.values()
+        elif isinstance(value, (list, tuple)) and not _SCALARS.issuperset(map(type, value)):
+            values += value
 
 
 class Progress:
@@ -117,8 +139,13 @@ class Progress:
             if stop < 0:
                 stop = self.job.total
             spans.append((start, stop))
-        key, seconds = job_records.unconfirmed_key(self.job), _kept(self._store)
-        _write(self._store, lambda pipe: pipe.set(key, json.dumps(spans), ex=seconds))
+        seconds = _kept(self._store)
+
+        def write(pipe: Any) -> None:
+            pipe.set(job_records.sent_key(self.job), time.time(), ex=seconds)
+            pipe.set(job_records.unconfirmed_key(self.job), json.dumps(spans), ex=seconds)
+
+        _write(self._store, write)
         self._is_saved = True
 
     def try_saving(self) -> None:
@@ -158,6 +185,7 @@ def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
         for index, state in results.states(islice(chain.from_iterable(unconfirmed), _IN_DOUBT)):
             if state != states.PENDING:
                 progress.confirm(index)
+        progress.save()  # so that the items in doubt are always the first unconfirmed ones
     return progress
 
 

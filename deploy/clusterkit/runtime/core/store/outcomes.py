@@ -20,9 +20,9 @@ from celery.backends.redis import RedisBackend
 from clusterkit.runtime.contract.job_records import task_id
 from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.errors import (
-    BadInputError,
     ClusterkitError,
     ClusterUnreachableError,
+    ResultsExpiredError,
     WaitTimeoutError,
 )
 
@@ -63,10 +63,6 @@ class Outcome(NamedTuple):
         if self.successful():
             return self.result
         raise self.result
-
-
-class ResultsExpiredError(BadInputError):
-    """Some tasks have no result, and were sent so long ago that their results may have expired."""
 
 
 @contextlib.contextmanager

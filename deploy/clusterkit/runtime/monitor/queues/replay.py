@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 from collections import Counter
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
+from kombu.utils.encoding import ensure_bytes
 
 from clusterkit.runtime.contract import parameters, publish_ids, store_keys
 from clusterkit.runtime.contract.actions import Outcome, Result
@@ -50,6 +52,8 @@ _NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
 
 #: Why a revoked task is skipped, even with `force`.
 REVOKED: Final = "the task is revoked, so a worker would discard it; send it again under a new ID"
+#: What has happened to a message that `call_of` recognizes as a duplicate.
+MERGED: Final = "removed without a retry: another failure of a task that was just retried"
 
 Report = Callable[[str], None]
 #: Is told a task's id, and what an action has done to that task.
@@ -72,6 +76,19 @@ def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report)
                     available = False
                     warn(f"cannot show rejection details because the result store is not responding: {error}")
             yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
+
+
+def call_of(dead: DeadLetter) -> bytes | None:
+    """Return a key that the failures of one call share, or None for a dead letter or an unknown call.
+
+    A call fails twice if the broker delivers it twice, or a resumed job sends it again. The task id is not
+    enough, because callers may reuse it.
+    """
+    with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
+        headers = dead.message.headers
+        if dead.failure and (sent := publish_ids.origin(headers) or headers.get(SENT)):
+            return hashlib.sha256(ascii((dead.id, sent)).encode() + ensure_bytes(dead.message.body)).digest()
+    return None
 
 
 @dataclass(frozen=True)
@@ -129,6 +146,8 @@ class Replayed:
     """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
     chords: dict[str, Outlook] = field(default_factory=dict)
     """The `DeadLetter.chord` of each replayed task, and what the replay can do for that chord."""
+    duplicates: int = 0
+    """The number of further failures of the replayed calls, which were only removed."""
 
     @property
     def number(self) -> int:
@@ -144,6 +163,7 @@ class Replayed:
                 self.succeeded,
                 "removed without a retry: already succeeded after a redelivery",
             ),
+            (Outcome.ALREADY, self.duplicates, MERGED),
             (Outcome.LATE, missing, "had no message in the broker, or only that of a newer failure"),
             *((Outcome.REFUSED, count, f"kept and not retried: {why}") for why, count in left.items()),
         ]
@@ -164,7 +184,7 @@ class Results:
         self._file = file
         self._report = report
         self._available = True
-        self._sent: set[tuple[str, str]] = set()
+        self._sent: set[bytes] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -181,11 +201,18 @@ class Results:
         if reason := destination.skip_reason(dead) or self._revoked(dead):
             done.left[reason] += 1
             return Outcome.REFUSED
+        call = call_of(dead)
+        if call in self._sent:
+            reader.remove(dead.message)
+            done.duplicates += 1
+            return Outcome.DONE
         # Before the retry, which may end the chord.
         chords = {chord: self._outlook(dead) for chord in [dead.chord] if chord and chord not in done.chords}
         if not self.resend(dead, destination.queue(dead), publisher, reader):
             done.succeeded += 1
             return Outcome.ALREADY
+        if call:
+            self._sent.add(call)
         done.queues[destination.queue(dead)] += 1
         done.chords |= chords
         return Outcome.DONE
@@ -209,15 +236,8 @@ class Results:
         """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
 
         Return False if the task failed but has since succeeded. The message is then removed, not republished.
-
-        A duplicate of a failed task that this object has already republished is also just removed, but the
-        return value is True. Duplicates arise when the broker delivers a task twice and both runs fail.
         """
         headers = dead.message.headers
-        call = dead.id, str(headers.get(SENT))
-        if dead.failure and SENT in headers and call in self._sent:
-            reader.remove(dead.message)
-            return True
         deaths = [settled.Death(dead.id, identity(dead.id, headers), dead.times)] if dead.id else []
         deaths += [settled.Death(follower, follower, 0) for follower in dead.followers if dead.id]
         before = [self._call(partial(settled.result, self._store, death.task_id)) for death in deaths]
@@ -225,7 +245,6 @@ class Results:
             reader.remove(dead.message)
             return False
         publisher.move(for_replay(dead), queue, partial(reader.remove, dead.message))
-        self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))
         return True
