@@ -84,7 +84,8 @@ def follow_remedy(cluster: LabCluster, *more: str) -> None:
         ]
 
     ((program, *arguments),) = eventually(commands, what="a remedy for the store", cluster=cluster, every=1)
-    subprocess.run([BIN / program, *arguments, *more], cwd=ROOT, env=ENVIRONMENT, check=True)
+    done = subprocess.run([BIN / program, *arguments, *more], cwd=ROOT, env=ENVIRONMENT, check=False)
+    assert done.returncode in {0, 7}  # other services may recover later, which the caller waits for
 
 
 def test_the_advice_for_a_damaged_master_keeps_the_results(cluster: LabCluster) -> None:
