@@ -336,8 +336,7 @@ def submit_many(  # noqa: PLR0913
         refusal = SubmissionRefusedError(
             f"task {counter.first.number} (id {counter.first.id}) was refused: {counter.first.reason};"
             f" {submission.confirmed} of {submission.sent} tasks are confirmed and will run",
-            next_step="check the queues with clusterkit cluster status,"
-            " or pass on_refused= to skip refused tasks",
+            next_step="check the queues with clusterkit status, or pass on_refused= to skip refused tasks",
         )
         refusal.submission, refusal.first = submission, counter.first
         raise refusal

@@ -221,11 +221,11 @@ def load_deployed(
             if cluster.on_hosts
             else "run the command there, or restore its backup here"
         )
-        group = "compose" if cluster.service_backend == "compose" else "cluster"
+        up = "compose up" if cluster.service_backend == "compose" else "up"
         raise NoClusterError(
             f"cluster {cluster.name!r} is not deployed from this checkout",
             next_step=f"if it was deployed from another checkout, {there};"
-            f" for a new cluster: clusterkit {group} up --cluster {name}",
+            f" for a new cluster: clusterkit {up} --cluster {name}",
         )
     if connects:
         reachability.check(cluster)

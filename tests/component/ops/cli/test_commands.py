@@ -100,7 +100,7 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
     error = refused(call(*command.split()), NoClusterError)
     assert str(error) == "cluster 'test' is not deployed from this checkout"
     assert error.next_step.startswith("if it was deployed from another checkout")
-    assert error.next_step.endswith("for a new cluster: clusterkit cluster up --cluster test")
+    assert error.next_step.endswith("for a new cluster: clusterkit up --cluster test")
     assert not (inventory.root / ".cluster").exists()
 
 

@@ -397,7 +397,7 @@ def _select(
             f"cluster {cluster.name!r} has `celery_settings: stock`, so its workers use Celery's defaults"
             " and keep no failed tasks",
             next_step="pass --dead for its dead letters; or remove `celery_settings` from the inventory, and"
-            f" run {cluster.command('cluster up')}",
+            f" run {cluster.command('up')}",
         )
     if job:
         with session.store(cluster) as store:

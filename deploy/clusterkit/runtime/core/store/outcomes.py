@@ -75,7 +75,7 @@ def reaching_store() -> Iterator[None]:
             raise
         raise ClusterUnreachableError(
             f"the result store did not answer: {error}",
-            next_step="run clusterkit cluster status; a named job resumes when you submit it again",
+            next_step="run clusterkit status; a named job resumes when you submit it again",
         ) from error
 
 
