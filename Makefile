@@ -75,9 +75,9 @@ bench-deploy: .venv/.ready-dev ## Measure deployments on labs of 4 and 16 hosts 
 	$(call only,HOSTS WRITE JSON)@.venv/bin/python -m tests.benchmarks.deploy $(call quoted,HOSTS) \
 	  $(call yes,JSON,--json) $(call yes,WRITE,--write)
 
-bench-release: .venv/.ready-dev ## Measure a release beside a large wheel, or on many hosts against another checkout [AGAINST= HOSTS=30 REPEATS=4].
-	$(call only,AGAINST HOSTS REPEATS)@.venv/bin/python -m tests.benchmarks.releases $(addprefix --against ,$(call quoted,AGAINST)) \
-	  $(addprefix --hosts ,$(call quoted,HOSTS)) $(addprefix --repeats ,$(call quoted,REPEATS))
+bench-release: .venv/.ready-dev ## Measure a release beside a large wheel, or on many hosts against another checkout [AGAINST= HOSTS=30 REPEATS=4 KEEP=].
+	$(call only,AGAINST HOSTS REPEATS KEEP)@.venv/bin/python -m tests.benchmarks.releases $(addprefix --against ,$(call quoted,AGAINST)) \
+	  $(addprefix --hosts ,$(call quoted,HOSTS)) $(addprefix --repeats ,$(call quoted,REPEATS)) $(addprefix --keep ,$(call quoted,KEEP))
 
 lint: .venv/.ready-dev ## Run ruff on everything, mypy --strict on the source, import-linter and ansible-lint.
 	$(call only)@.venv/bin/ruff format --check .

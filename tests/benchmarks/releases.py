@@ -1,7 +1,10 @@
 """Measure what the release of one changed line costs, in paired runs on labs: `make bench-release`.
 
 `wheel` compares an app that has a large wheel with the same app without it. `hosts` compares this checkout
-with another one on many worker hosts. Both use one lab in turn, each with its own copy of the state.
+with another one on many worker hosts. The two use one lab in turn, each with its own copy of the state.
+
+With `--keep`, the lab of `hosts` is stopped between runs. `--repeats 0` only sets it up, which needs no quiet
+machine. Nor does the count of control messages, for which `--repeats 2` is enough.
 """
 
 from __future__ import annotations
@@ -50,6 +53,8 @@ worker_nodes: [{name: default, queues: [default], concurrency: 1}]
 #: A lab of seven hosts or more has three brokers and one monitor, which run no worker nodes.
 _SERVERS: Final = 4
 _STATE: Final = "/var/lib/clusterkit-state"
+#: 1.0.0rc3 imports the app as a user whom later versions keep out of this folder.
+_OPEN_RELEASES: Final = "test ! -d /opt/clusterkit/releases || chmod o+rx /opt/clusterkit/releases"
 #: Prints the number of messages that the broker has put into the control queues of worker nodes.
 _COUNT_COPIES: Final = """
 import sys
@@ -62,6 +67,8 @@ print(sum(queue.get("message_stats", {}).get("publish", 0) for queue in nodes))
 """
 #: Seconds until RabbitMQ's statistics include a message.
 _STATISTICS_DELAY: Final = 6
+#: Seconds that a stopped lab gets to become healthy, and between two checks.
+_BOOT_TIMEOUT, _BOOT_INTERVAL = 300, 5
 _CONSOLE: Final = Console(highlight=False, soft_wrap=True)
 
 
@@ -83,13 +90,18 @@ class Project:
     lab: str
     kit: Path = ROOT
 
+    @property
+    def _environment(self) -> dict[str, str]:
+        """The same for every command, because clusterkit caches what depends on Ansible's variables."""
+        own = {"CLUSTER": self.lab, "LAB": self.lab, "ANSIBLE_SSH_CONTROL_PATH_DIR": str(self.folder / "ssh")}
+        return {**os.environ, **own, "PYTHONDONTWRITEBYTECODE": ""}
+
     def run(self, *arguments: str) -> Cost:
         """Run clusterkit. Raise `MeasureError` if it fails."""
         command = [str(self.kit / ".venv" / "bin" / "clusterkit"), *arguments]
-        environment = {**os.environ, "CLUSTER": self.lab, "LAB": self.lab}
         before, start = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
         done = subprocess.run(
-            command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False
+            command, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=False
         )
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         if done.returncode:
@@ -105,10 +117,23 @@ class Project:
         (self.folder / "app" / "requirements.txt").write_text(requirements)
         self.run("lab", "up", "--hosts", str(hosts))
         (self.folder / "deploy" / "clusters" / self.lab / "group_vars" / "all.yml").write_text(_SETTINGS)
-        self._show("first deployment", self.run("up"))
+        self.update()
+
+    def update(self) -> None:
+        """Deploy or update the cluster."""
+        self._show("up", self.run("up"))
+
+    def is_healthy(self) -> bool:
+        """Return whether the cluster's status has no problem."""
+        try:
+            self.run("cluster", "status")
+        except MeasureError:
+            return False
+        return True
 
     def release(self) -> Cost:
-        """Change one line, and release it."""
+        """Change one line, and release it. Reuse no SSH connection of the previous command."""
+        shutil.rmtree(self.folder / "ssh", ignore_errors=True)
         with (self.folder / "app" / "shop.py").open("a") as file:
             file.write("# changed\n")
         return self._show("release", self.run("cluster", "release"))
@@ -116,7 +141,7 @@ class Project:
     def copies(self) -> int:
         """Return the number of control messages that the nodes' queues have received so far."""
         command = [str(self.kit / ".venv" / "bin" / "python"), "-c", _COUNT_COPIES, self.lab]
-        return int(subprocess.check_output(command, cwd=self.folder))
+        return int(subprocess.check_output(command, cwd=self.folder, env=self._environment))
 
     def _show(self, what: str, cost: Cost) -> Cost:
         figures = f"{cost.cpu:.1f} CPU s, {cost.megabytes:.1f} MB written, {cost.wall:.0f} s"
@@ -158,8 +183,8 @@ def _workplace(kept: Path | None) -> Iterator[Path]:
             yield Path(folder)
         finally:
             for name in ("small", "large", "other"):
-                for inventory in Path(folder).glob(f"{name}/deploy/clusters/*"):
-                    Project(Path(folder, name), inventory.name).run("lab", "destroy")
+                for inventory in Path(folder).glob(f"**/{name}/deploy/clusters/*"):
+                    Project(inventory.parents[2], inventory.name).run("lab", "destroy")
 
 
 def large_wheel(top: Path, megabytes: int, repeats: int) -> None:
@@ -191,34 +216,51 @@ def _write_wheel(folder: Path, megabytes: int) -> None:
 
 def many_hosts(top: Path, against: Path, workers: int, repeats: int) -> None:
     """Compare the releases of this checkout with those of the older checkout ``against``."""
-    other = Project(top / "other", "bench-hosts", against)
-    this = replace(other, folder=top / "this", kit=ROOT)
-    if not this.folder.exists():
-        other.deploy(workers + _SERVERS)
-        shutil.copytree(
-            other.folder, this.folder, symlinks=True, ignore=shutil.ignore_patterns("inventory-path")
-        )
-        _on_brokers(other, f"mv {_STATE} {_STATE}-other && cp -a {_STATE}-other {_STATE}-this")
-    if not (top / "hosts-ready").exists():
-        _use_state_of(this)
-        this.run("up")
-        (top / "hosts-ready").touch()
-    pairs, last = [], None
-    for turn in range(repeats):
-        costs = {}
-        for project in _in_turn(turn, other, this):
-            _use_state_of(project)
-            # Only if it replaces its own nodes. Older nodes may need other commands.
-            before = _settled_copies(project) if project == last else None
-            costs[project], last = project.release(), project
-            if before is not None:
-                _CONSOLE.print(
-                    f"{project.folder.name}: {_settled_copies(project) - before} copies of control messages"
-                )
-        pairs.append(costs)
+    other = Project(top / str(workers) / "other", f"bench-{workers}", against)
+    this = replace(other, folder=other.folder.with_name("this"), kit=ROOT)
+    try:
+        _set_up(other, this, workers)
+        pairs = list(_pairs(this, other, repeats))
+    finally:
+        if containers := _containers(other):
+            images.docker("stop", *containers, deadline=_BOOT_TIMEOUT)
     if pairs:
         ratio = statistics.median(pair[this].cpu / pair[other].cpu for pair in pairs)
         _CONSOLE.print(f"on {workers} worker hosts: {ratio:.2f} of the other checkout's CPU time")
+
+
+def _set_up(other: Project, this: Project, workers: int) -> None:
+    """Start the lab, and leave it with the nodes of ``this``. The older ``other`` must deploy it first."""
+    if this.folder.exists():
+        other.run("lab", "up")
+        _use_state_of(this)
+        if not images.until(this.is_healthy, _BOOT_TIMEOUT, _BOOT_INTERVAL):
+            raise MeasureError(f"the lab {this.lab} is not healthy; see `clusterkit status` in {this.folder}")
+    else:
+        other.deploy(workers + _SERVERS)
+        ignored = shutil.ignore_patterns("inventory-path", "ssh")
+        shutil.copytree(other.folder, this.folder, symlinks=True, ignore=ignored)
+        _on_brokers(other, f"mv {_STATE} {_STATE}-other && cp -a {_STATE}-other {_STATE}-this")
+        _use_state_of(this)
+    this.update()
+
+
+def _pairs(this: Project, other: Project, repeats: int) -> Iterator[dict[Project, Cost]]:
+    """Yield the costs of each pair of releases, and print the copies of control messages."""
+    last = this
+    for turn in range(repeats):
+        costs = {}
+        for project in _in_turn(turn, this, other):
+            _use_state_of(project)
+            if project == other and last != other:
+                _run_in(_containers(other), _OPEN_RELEASES)
+            # Only if it replaces its own nodes, because older nodes need broadcasts. Once is enough.
+            before = _settled_copies(project) if project == last and turn in {0, 1} else None
+            costs[project], last = project.release(), project
+            if before is not None:
+                copies = _settled_copies(project) - before
+                _CONSOLE.print(f"{project.folder.name}: {copies} copies of control messages")
+        yield costs
 
 
 def _settled_copies(project: Project) -> int:
@@ -231,7 +273,14 @@ def _use_state_of(project: Project) -> None:
 
 
 def _on_brokers(project: Project, script: str) -> None:
-    containers = (f"clusterkit-{project.lab}-h{number}" for number in (1, 2, 3))
+    _run_in([f"clusterkit-{project.lab}-h{number}" for number in (1, 2, 3)], script)
+
+
+def _containers(project: Project) -> list[str]:
+    return images.docker("ps", "--quiet", f"--filter=label=clusterkit.lab={project.lab}").split()
+
+
+def _run_in(containers: list[str], script: str) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda container: images.docker("exec", container, "sh", "-c", script), containers))
 
