@@ -3,8 +3,8 @@
 `wheel` compares an app that has a large wheel with the same app without it. `hosts` compares this checkout
 with another one on many worker hosts. The two use one lab in turn, each with its own copy of the state.
 
-With `--keep`, the lab of `hosts` is stopped between runs. `--repeats 0` only sets it up, which needs no quiet
-machine. Nor does the count of control messages, for which `--repeats 2` is enough.
+With `--keep`, the lab of `hosts` is stopped between runs. `--repeats 0` only sets it up or updates it, which
+needs no quiet machine. Nor does the count of control messages, for which `--repeats 2` is enough.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ print(sum(queue.get("message_stats", {}).get("publish", 0) for queue in nodes))
 #: Seconds until RabbitMQ's statistics include a message.
 _STATISTICS_DELAY: Final = 6
 #: Seconds that a stopped lab gets to become healthy, and between two checks.
-_BOOT_TIMEOUT, _BOOT_INTERVAL = 300, 5
+_BOOT_TIMEOUT, _BOOT_INTERVAL = 150, 5
 _CONSOLE: Final = Console(highlight=False, soft_wrap=True)
 
 
@@ -219,7 +219,7 @@ def many_hosts(top: Path, against: Path, workers: int, repeats: int) -> None:
     other = Project(top / str(workers) / "other", f"bench-{workers}", against)
     this = replace(other, folder=other.folder.with_name("this"), kit=ROOT)
     try:
-        _set_up(other, this, workers)
+        _set_up(other, this, workers, update=not repeats)
         pairs = list(_pairs(this, other, repeats))
     finally:
         if containers := _containers(other):
@@ -229,19 +229,20 @@ def many_hosts(top: Path, against: Path, workers: int, repeats: int) -> None:
         _CONSOLE.print(f"on {workers} worker hosts: {ratio:.2f} of the other checkout's CPU time")
 
 
-def _set_up(other: Project, this: Project, workers: int) -> None:
+def _set_up(other: Project, this: Project, workers: int, *, update: bool) -> None:
     """Start the lab, and leave it with the nodes of ``this``. The older ``other`` must deploy it first."""
     if this.folder.exists():
         other.run("lab", "up")
-        _use_state_of(this)
-        if not images.until(this.is_healthy, _BOOT_TIMEOUT, _BOOT_INTERVAL):
-            raise MeasureError(f"the lab {this.lab} is not healthy; see `clusterkit status` in {this.folder}")
+        state = images.docker("exec", f"clusterkit-{this.lab}-h1", "readlink", _STATE).strip()
+        last = this if state == f"{_STATE}-this" else other
+        if images.until(last.is_healthy, _BOOT_TIMEOUT, _BOOT_INTERVAL) and last == this and not update:
+            return
     else:
         other.deploy(workers + _SERVERS)
         ignored = shutil.ignore_patterns("inventory-path", "ssh")
         shutil.copytree(other.folder, this.folder, symlinks=True, ignore=ignored)
         _on_brokers(other, f"mv {_STATE} {_STATE}-other && cp -a {_STATE}-other {_STATE}-this")
-        _use_state_of(this)
+    _use_state_of(this)
     this.update()
 
 
