@@ -501,6 +501,8 @@ def _environment(cluster: Cluster) -> dict[str, str]:
         "ANSIBLE_HOST_KEY_CHECKING": "True",
         "ANSIBLE_SSH_HOST_KEY_CHECKING": "True",
         "ANSIBLE_GATHERING": "explicit",  # as in ansible.cfg, which the shell's setting would override
+        # Each poll for results asks every host's process. As in ansible.cfg for up to five hosts.
+        "ANSIBLE_INTERNAL_POLL_INTERVAL": str(min(max(0.002 * len(cluster.hosts), 0.01), 0.2)),
         "PATH": path,
         # Many images set these two. The first makes Python read each Ansible module byte by byte; the
         # second makes it recompile the module for each local task.
