@@ -7,6 +7,7 @@ imports Celery anyway, so Ansible instead runs a small client that calls this pr
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import select
 import socket
@@ -51,9 +52,16 @@ class Checks:
 def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[list[str]]:
     """Serve readiness checks, and yield the command for the Ansible variable `cluster_handover`.
 
-    ``connect`` must return a new app for each check, because threads cannot share a control reply queue.
+    All checks share the first app that ``connect`` returns, which saves several TLS handshakes for each host.
+    A check must therefore use `direct.ask`: Celery's own commands have one reply queue for all threads.
     """
     lock, stopped = threading.Lock(), threading.Event()
+
+    @functools.cache
+    def shared_app() -> Celery:
+        app = connect()
+        app.conf.result_backend_thread_safe = True  # or each thread would connect to the store again
+        return app
 
     def accept() -> None:
         while True:
@@ -61,7 +69,7 @@ def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[list[str]
             if stopped.is_set():
                 client.close()
                 return
-            threading.Thread(target=_answer, args=(client, connect, checks, lock), daemon=True).start()
+            threading.Thread(target=_answer, args=(client, shared_app, checks, lock), daemon=True).start()
 
     # Only this user can enter the folder. Not in $TMPDIR: a socket's path is limited to 108 bytes.
     with tempfile.TemporaryDirectory(dir="/tmp") as folder, socket.socket(socket.AF_UNIX) as server:

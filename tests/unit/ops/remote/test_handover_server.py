@@ -7,6 +7,7 @@ import subprocess
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 from celery import Celery
 
@@ -66,6 +67,15 @@ def test_fails_if_the_cluster_is_unreachable() -> None:
 
     with handover_server.serving(refuse, Checks(120)) as command:
         assert finish(start(command, "h1")) == ("", "cannot check the new worker nodes: no broker\n", 1)
+
+
+def test_hosts_share_an_app_and_its_backend_once_the_cluster_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    backends: list[object] = []
+    monkeypatch.setattr(handover, "wait", lambda app, *_, **__: backends.append(app.backend) or {})
+    connecting = mock.Mock(side_effect=[ClusterUnreachableError("no broker"), connect(), connect()])
+    with handover_server.serving(connecting, Checks(120)) as command:
+        assert [finish(start(command, host))[2] for host in ("h1", "h2", "h3")] == [1, 0, 0]
+    assert backends[0] is backends[1]
 
 
 def test_socket_is_private_and_the_command_fails_without_it() -> None:
