@@ -1,7 +1,7 @@
 ---
 # Switches the app's services to the installed release. A failed batch stops the run. Variables: those of up.yml, and
 #   cluster_rollout_sizes   the number of worker hosts in each batch (default: all at once)
-#   cluster_handover        the command that waits until new worker nodes are ready
+#   cluster_handover        the socket at which the clusterkit command checks that new worker nodes are ready
 #   cluster_stop_first      the worker services whose old node stops before the new one starts
 #   cluster_cold_start      true: no service runs on any host, so worker nodes, schedulers and Flower start side by side
 - name: Worker nodes

@@ -1,6 +1,6 @@
-"""Ansible action: wait until newly started services are ready, using a command on the control machine.
+"""Ansible action: wait until newly started services are ready, by asking the clusterkit command.
 
-The task fails with the command's stderr if the command fails, and fails early if a service exits on the host.
+The task fails with the reasons in the command's reply, and fails early if a service exits on the host.
 Unlike a task delegated to localhost, this action never uses `become`, so it needs no local root access.
 """
 
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
+import select
+import socket
 import time
 from typing import Any
 
@@ -20,13 +21,24 @@ from ansible.plugins.action import ActionBase
 _INTERVAL = 4.0
 # The same for the services, at most. Each check is an SSH command, so the interval doubles up to this.
 _MAX_INTERVAL = 16.0
+_NO_REPLY = "the clusterkit command did not answer the readiness check"
+
+
+def _reply(server: socket.socket) -> tuple[list[str], str]:
+    """Return the services that are not ready, and the failure message. A missing reply is a failure."""
+    try:
+        with server.makefile("rb") as reply:
+            services, reasons = json.load(reply)
+    except (OSError, ValueError):
+        return [], _NO_REPLY
+    return services.split(), reasons.strip()
 
 
 class ActionModule(ActionBase):
-    """Waits for new services to become ready, by running `command` on the control machine.
+    """Waits for new services to become ready, by asking `clusterkit.ops.remote.handover_server` at `socket`.
 
     `services` is the result of the module `services`, and `queues` has the queues of each worker node. The
-    command must print the names of the services that are not ready. The first name is returned as `service`.
+    reply names the services that are not ready. The first name is returned as `service`.
     `exited` lists the services whose process has exited.
     """
 
@@ -45,32 +57,28 @@ class ActionModule(ActionBase):
         started = [{"name": name, "replaces": ""} for name in options["services"]["started"]]
         unverified = [*options["services"]["joining"], *started]
         interval, checked = _INTERVAL, time.monotonic()
-        with subprocess.Popen(
-            [*options["command"], host, json.dumps(unverified), json.dumps(options["queues"])],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        ) as command:
+        request = [host, json.dumps(unverified), json.dumps(options["queues"])]
+        with socket.socket(socket.AF_UNIX) as server:  # closing it cancels the check
+            try:
+                server.connect(options["socket"])
+                server.sendall(json.dumps(request).encode() + b"\n")
+            except OSError as error:
+                return f"{_NO_REPLY}: {error}", [], []
             while True:
-                try:
-                    output, errors = command.communicate(timeout=_INTERVAL)
-                except subprocess.TimeoutExpired:
+                if select.select([server], [], [], _INTERVAL)[0]:
+                    services, failure = _reply(server)
+                    # A service that has exited since the last check must neither pass nor count as slow.
+                    is_fresh = not failure and time.monotonic() - checked < _INTERVAL
+                    if is_fresh or not (exited := self._exited()):
+                        return failure, services, []
+                else:
                     if os.getppid() != playbook:  # Ctrl-C kills the playbook, but not this fork
-                        command.kill()
                         return "the playbook was stopped", [], []
                     if time.monotonic() - checked < interval:
                         continue
                     interval, checked = min(2 * interval, _MAX_INTERVAL), time.monotonic()
                     if not (exited := self._exited()):
                         continue
-                    command.kill()
-                else:
-                    # A service that has exited since the last check must neither pass nor count as slow.
-                    is_fresh = not command.returncode and time.monotonic() - checked < _INTERVAL
-                    if is_fresh or not (exited := self._exited()):
-                        failure = errors.strip() or f"exit status {command.returncode}"
-                        return (failure, output.split(), []) if command.returncode else ("", [], [])
                 return f"{', '.join(exited)} exited during start-up", exited, exited
 
     def _exited(self) -> list[str]:

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.fakes import readiness
+
 ANSIBLE = Path(__file__).parents[3] / "ansible"
 #: Stands in for the modules `services` and `service_control`, and writes a marker file for each step.
 #: With `moved`, no node replaces one of the same name, and h1 has a node that left the inventory.
@@ -40,7 +42,6 @@ VARIABLES = {
     "moved": False,
     "cluster_plays": {"worker": "all"},
     "cluster_roles": {"worker": dict.fromkeys(("h1", "h2", "h3", "h4"), ENTRY)},
-    "cluster_handover": ["sh", "-c", "test $0-{{ failing }} != h2-waited || { echo worker-cpu.b; exit 1; }"],
     "service_backend": "supervisor",
     "service_home": "/nowhere",
 }
@@ -69,6 +70,15 @@ def run(
     folder: Path, failing: str, *, inventory: str = "h1,h2,", **variables: object
 ) -> tuple[set[str], str]:
     """Run the play and return the recorded steps and the output."""
+
+    def reply(host: str) -> tuple[str, str]:
+        return ("worker-cpu.b", "not ready") if (host, failing) == ("h2", "waited") else ("", "")
+
+    with readiness.answering(reply) as socket:
+        return _run(folder, failing, inventory, {**variables, "cluster_handover": socket})
+
+
+def _run(folder: Path, failing: str, inventory: str, variables: dict[str, object]) -> tuple[set[str], str]:
     done = subprocess.run(
         [
             *(sys.executable, str(ANSIBLE / "bin" / "ansible-playbook")),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 import runpy
-import sys
 import tarfile
+import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,6 +13,7 @@ from unittest import mock
 
 from clusterkit.ops.common.resources import prepare_for_ansible
 from clusterkit.ops.state.sharing import layer
+from tests.support.fakes import readiness
 from tests.support.harness import ROOT
 
 
@@ -51,22 +52,35 @@ def test_hosts_that_lack_the_same_wheels_share_one_upload(tmp_path, monkeypatch)
     assert files[0] == files[1] != files[2]
 
 
+def wait_for(socket, exited=(), **patched):
+    """Return the result of a wait for new nodes at `socket`, and the number of its checks over SSH."""
+    kind, services = action_class("service_handover"), {"started": [], "joining": [], "pids": {}}
+    kind._wait.__globals__.update(patched)
+    host = action(kind, socket=socket, services=services, queues={})
+    host._exited = mock.Mock(return_value=list(exited))
+    return host._wait("h1"), host._exited.call_count
+
+
 def test_a_slow_start_is_checked_ever_less_often_over_ssh():
-    kind = action_class("service_handover")
-    kind._wait.__globals__["_INTERVAL"] = 0.01
-    services = {"started": [], "joining": [], "pids": {}}
-    host = action(
-        kind, command=[sys.executable, "-c", "import time; time.sleep(1)"], services=services, queues={}
-    )
-    host._exited = mock.Mock(return_value=[])
-    assert host._wait("h1") == ("", [], [])
-    assert 0 < host._exited.call_count <= 15, "even if the command took five minutes"
+    with readiness.answering(lambda _: time.sleep(1) or ("", "")) as socket:
+        result, checks = wait_for(socket, _INTERVAL=0.01)
+    assert result == ("", [], [])
+    assert 0 < checks <= 15, "even if the reply took five minutes"
 
 
 def test_a_node_that_exits_between_two_checks_does_not_pass():
-    kind, services = action_class("service_handover"), {"started": [], "joining": [], "pids": {}}
     clock = mock.Mock(**{"monotonic.side_effect": itertools.count(step=5)})
-    kind._wait.__globals__["time"] = clock
-    host = action(kind, command=["true"], services=services, queues={})
-    host._exited = mock.Mock(return_value=["worker-cpu.b"])
-    assert host._wait("h1")[0] == "worker-cpu.b exited during start-up"
+    with readiness.answering(lambda _: ("", "")) as socket:
+        result, _ = wait_for(socket, ["worker-cpu.b"], time=clock)
+    assert result[0] == "worker-cpu.b exited during start-up"
+
+
+def test_a_refusal_names_its_services():
+    with readiness.answering(lambda _: ("worker-a\nworker-b\n", "too slow\n")) as socket:
+        assert wait_for(socket)[0] == ("too slow", ["worker-a", "worker-b"], [])
+
+
+def test_new_nodes_do_not_pass_if_the_command_has_died():
+    with readiness.answering(lambda _: None) as socket:
+        assert "did not answer" in wait_for(socket)[0][0]
+    assert "did not answer" in wait_for(socket)[0][0]

@@ -13,7 +13,7 @@
 
     - name: Wait until the new nodes are ready and pass the canary check
       service_handover:
-        command: "{{ cluster_handover }}"
+        socket: "{{ cluster_handover }}"
         services: "{{ __worker_applied }}"
         queues: "{{ worker_data.queues }}"
       when: worker_wait and (__worker_applied.joining or __worker_applied.started) | length > 0 and not ansible_check_mode

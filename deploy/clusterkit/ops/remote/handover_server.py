@@ -1,7 +1,7 @@
 """Run the readiness check of new workers (module `handover`) in this process, on Ansible's request.
 
 As a separate command, the check would import Celery again for each host, at 0.6 s of CPU time. A deployment
-imports Celery anyway, so Ansible instead runs a small client that calls this process.
+imports Celery anyway, so the Ansible action `service_handover` calls this process through a socket.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ import functools
 import json
 import select
 import socket
-import sys
 import tempfile
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -23,17 +22,6 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from clusterkit.ops.remote.handover import Pair
-
-#: Fails unless it receives a reply without reasons, so also if this process dies.
-_CLIENT: Final = r"""
-import json, socket, sys
-with socket.socket(socket.AF_UNIX) as server:
-    server.connect(sys.argv[1])
-    server.sendall(json.dumps(sys.argv[2:]).encode() + b"\n")
-    services, reasons = json.load(server.makefile())
-sys.stdout.write(services)
-sys.exit(reasons.strip() or 0)
-"""
 
 
 @dataclass
@@ -49,8 +37,8 @@ class Checks:
 
 
 @contextlib.contextmanager
-def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[list[str]]:
-    """Serve readiness checks, and yield the command for the Ansible variable `cluster_handover`.
+def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[str]:
+    """Serve readiness checks, and yield the socket's path for the Ansible variable `cluster_handover`.
 
     All checks share the first app that ``connect`` returns, which saves several TLS handshakes for each host.
     A check must therefore use `direct.ask`: Celery's own commands have one reply queue for all threads.
@@ -79,7 +67,7 @@ def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[list[str]
         acceptor = threading.Thread(target=accept, daemon=True)
         acceptor.start()
         try:
-            yield [sys.executable, "-I", "-S", "-c", _CLIENT, path]
+            yield path
         finally:
             stopped.set()
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as wakeup:
@@ -90,7 +78,7 @@ def serving(connect: Callable[[], Celery], checks: Checks) -> Iterator[list[str]
 def _answer(
     client: socket.socket, connect: Callable[[], Celery], checks: Checks, lock: threading.Lock
 ) -> None:
-    def has_left() -> bool:  # Ansible kills the client when a new worker exits
+    def has_left() -> bool:  # Ansible closes the connection when a new worker exits
         return bool(select.select([client], [], [], 0)[0])
 
     with client, client.makefile() as request:

@@ -91,7 +91,7 @@ def watched(inventory: Inventory, cluster: Cluster) -> Cluster:
 @pytest.mark.parametrize("kind", ["cluster", "watched", "private"])
 def test_release_passes_all_role_variables(kind: str, request: pytest.FixtureRequest) -> None:
     cluster: Cluster = request.getfixturevalue(kind)
-    variables = for_release(cluster) | {"cluster_handover": ["true"]}
+    variables = for_release(cluster) | {"cluster_handover": "/socket"}
     assert complaints(cluster, "up", variables) == []
     assert complaints(cluster, "first_install", variables) == []
     del variables["cluster_roles"]["rabbitmq"][cluster.group("brokers")[0]]["reload"]

@@ -1,9 +1,9 @@
-"""The command through which Ansible runs readiness checks in the releasing process."""
+"""The socket through which Ansible runs readiness checks in the releasing process."""
 
 from __future__ import annotations
 
 import json
-import subprocess
+import socket
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,14 +25,17 @@ def connect() -> Celery:
     return Celery(broker="memory://", set_as_current=False)
 
 
-def start(command: list[str], host: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [*command, host, *NODES], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
+def start(path: str, host: str) -> socket.socket:
+    client = socket.socket(socket.AF_UNIX)
+    client.settimeout(60)
+    client.connect(path)
+    client.sendall(json.dumps([host, *NODES]).encode() + b"\n")
+    return client
 
 
-def finish(client: subprocess.Popen[str]) -> tuple[str, str, int]:
-    return (*client.communicate(timeout=60), client.returncode)
+def finish(client: socket.socket) -> tuple[str, ...]:
+    with client, client.makefile() as reply:
+        return tuple(json.load(reply))
 
 
 def test_checks_hosts_concurrently_and_reports_each_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,20 +47,20 @@ def test_checks_hosts_concurrently_and_reports_each_result(monkeypatch: pytest.M
 
     monkeypatch.setattr(handover, "wait", wait)
     checks = Checks(120)
-    with handover_server.serving(connect, checks) as command:
-        ready, failed = start(command, "h1"), start(command, "h2")
-        assert finish(ready) == ("", "", 0)
+    with handover_server.serving(connect, checks) as path:
+        ready, failed = start(path, "h1"), start(path, "h2")
+        assert finish(ready) == ("", "")
         reason = "cpu.b@h2 does not answer after 120 s\n"
-        assert finish(failed) == ("worker-cpu.b\n", reason, 1)
+        assert finish(failed) == ("worker-cpu.b\n", reason)
     assert checks.timed_out
 
 
 def test_ready_nodes_fail_if_the_watch_refuses_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handover, "wait", lambda *_, **__: {})
     checks = Checks(120, lambda _, pairs, __: "worse" if pairs[0].old == "cpu@h2" else "")
-    with handover_server.serving(connect, checks) as command:
-        assert finish(start(command, "h1")) == ("", "", 0)
-        assert finish(start(command, "h2")) == ("", "worse\n", 1)
+    with handover_server.serving(connect, checks) as path:
+        assert finish(start(path, "h1")) == ("", "")
+        assert finish(start(path, "h2")) == ("", "worse")
     assert not checks.timed_out
 
 
@@ -65,26 +68,26 @@ def test_fails_if_the_cluster_is_unreachable() -> None:
     def refuse() -> Celery:
         raise ClusterUnreachableError("no broker")
 
-    with handover_server.serving(refuse, Checks(120)) as command:
-        assert finish(start(command, "h1")) == ("", "cannot check the new worker nodes: no broker\n", 1)
+    with handover_server.serving(refuse, Checks(120)) as path:
+        assert finish(start(path, "h1")) == ("", "cannot check the new worker nodes: no broker")
 
 
 def test_hosts_share_an_app_and_its_backend_once_the_cluster_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     backends: list[object] = []
     monkeypatch.setattr(handover, "wait", lambda app, *_, **__: backends.append(app.backend) or {})
     connecting = mock.Mock(side_effect=[ClusterUnreachableError("no broker"), connect(), connect()])
-    with handover_server.serving(connecting, Checks(120)) as command:
-        assert [finish(start(command, host))[2] for host in ("h1", "h2", "h3")] == [1, 0, 0]
+    with handover_server.serving(connecting, Checks(120)) as path:
+        assert [bool(finish(start(path, host))[1]) for host in ("h1", "h2", "h3")] == [True, False, False]
     assert backends[0] is backends[1]
 
 
-def test_socket_is_private_and_the_command_fails_without_it() -> None:
-    with handover_server.serving(connect, Checks(120)) as command:
-        assert Path(command[-1]).parent.stat().st_mode & 0o077 == 0
-    assert finish(start(command, "h1"))[2] == 1
+def test_socket_is_private_and_removed() -> None:
+    with handover_server.serving(connect, Checks(120)) as path:
+        assert Path(path).parent.stat().st_mode & 0o077 == 0
+    assert not Path(path).exists()
 
 
-def test_stops_checking_when_the_command_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stops_checking_when_the_client_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     polled, finished, wait = threading.Event(), threading.Event(), handover.wait
 
     def recorded(*arguments: Any, **options: Any) -> dict[str, str]:
@@ -94,8 +97,8 @@ def test_stops_checking_when_the_command_is_killed(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(handover, "_is_listening", lambda *_: polled.set())
     monkeypatch.setattr(handover, "wait", recorded)
-    with handover_server.serving(connect, Checks(120)) as command, start(command, "h1") as client:
+    with handover_server.serving(connect, Checks(120)) as path, start(path, "h1") as client:
         assert polled.wait(60)
         assert not finished.is_set()
-        client.kill()
+        client.close()
         assert finished.wait(60)

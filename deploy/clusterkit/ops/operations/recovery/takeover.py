@@ -143,8 +143,8 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
         if not resumed:
             playbook.run(cluster, "takeover", variables, progress)
             takeover.save(cluster, keys.pki.ca if keys.pki else "")
-        with rollout.handover(cluster, Checks(cluster.canary.start_timeout)) as command:
-            variables |= {"cluster_cold_start": not resumed, "cluster_handover": command}
+        with rollout.handover(cluster, Checks(cluster.canary.start_timeout)) as socket:
+            variables |= {"cluster_cold_start": not resumed, "cluster_handover": socket}
             playbook.run(cluster, "up", variables, progress)
         pause = round(time.monotonic() - started, 1)
 

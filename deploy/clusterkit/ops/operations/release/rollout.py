@@ -343,10 +343,10 @@ class Rollout:
     def switch(self, plays: Plays, order: Sequence[Sequence[str]], node_checks: Checks, **more: Any) -> None:
         """Run the rollout's ``plays``, with the worker hosts in the batches of ``order``."""
         plays = plays | {"worker": hosts_of(order)}
-        with handover(self.cluster, node_checks) as command:
+        with handover(self.cluster, node_checks) as socket:
             sizes = [len(batch) for batch in order] or [1]
             more["cluster_stop_first"] = [f"worker-{name}" for name in stop_first.names(self._replacing)]
-            self.run("rollout", plays, **more, cluster_rollout_sizes=sizes, cluster_handover=command)
+            self.run("rollout", plays, **more, cluster_rollout_sizes=sizes, cluster_handover=socket)
 
     def _watch(self, entry: ReleaseEntry | None) -> Watch | None:
         """Return the judge of a release that replaces another, or None.
@@ -387,16 +387,16 @@ class Rollout:
 
 
 @contextlib.contextmanager
-def handover(cluster: Cluster, node_checks: Checks) -> Iterator[list[str]]:
-    """Yield the command with which Ansible waits for new workers. Import Celery in the background."""
+def handover(cluster: Cluster, node_checks: Checks) -> Iterator[str]:
+    """Yield the socket at which Ansible waits for new workers. Import Celery in the background."""
 
     def connect() -> Celery:
         imported.result()
         return session.operator_app(cluster)
 
-    with ThreadPoolExecutor(1) as pool, handover_server.serving(connect, node_checks) as command:
+    with ThreadPoolExecutor(1) as pool, handover_server.serving(connect, node_checks) as socket:
         imported = pool.submit(importlib.import_module, "clusterkit.ops.health.status")  # see `checks`
-        yield command
+        yield socket
 
 
 def node_status(cluster: Cluster, app: AppEnvironment) -> tuple[tuple[NodeStatus, ...], tuple[str, ...]]:

@@ -519,10 +519,10 @@ def test_release_without_evidence_goes_on_unless_the_inventory_requires_it(
     start: Start, monkeypatch: pytest.MonkeyPatch, *, is_required: bool
 ) -> None:
     @contextlib.contextmanager
-    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+    def handover(_: Cluster, checks: Checks) -> Iterator[str]:
         assert checks.watch
         hosts.failing = bool(checks.watch(Celery(broker="memory://"), [], bool))
-        yield []
+        yield ""
 
     monkeypatch.setattr(rollout, "handover", handover)
     step, hosts = start(A, A)
@@ -539,10 +539,10 @@ def test_release_whose_node_exits_during_the_comparison_stays_stopped(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @contextlib.contextmanager
-    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+    def handover(_: Cluster, checks: Checks) -> Iterator[str]:
         assert checks.watch
         checks.watch(Celery(broker="memory://"), [Pair("cpu.b@h1", "cpu@h1", ())], lambda: True)
-        yield []
+        yield ""
 
     monkeypatch.setattr(rollout, "handover", handover)
     step, hosts = start(A, A)
@@ -570,10 +570,10 @@ def test_stopped_release_stays_unfinished_on_a_node_that_replaced_none(
     start: Start, monkeypatch: pytest.MonkeyPatch, node: str, *, stays: bool
 ) -> None:
     @contextlib.contextmanager
-    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+    def handover(_: Cluster, checks: Checks) -> Iterator[str]:
         if checks.watch:
             checks.watch(Celery(broker="memory://"), [Pair(node, node.removeprefix("mail"), ())], bool)
-        yield []
+        yield ""
 
     monkeypatch.setattr(rollout, "handover", handover)
     step, hosts = start(A, A)
@@ -601,10 +601,10 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[Checks]:
     found: list[Checks] = []
 
     @contextlib.contextmanager
-    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+    def handover(_: Cluster, checks: Checks) -> Iterator[str]:
         found.append(checks)
         checks.timed_out = True
-        yield []
+        yield ""
 
     monkeypatch.setattr(rollout, "handover", handover)
     return found
