@@ -28,7 +28,9 @@ from celery.local import maybe_evaluate
 
 from clusterkit.runtime import client
 from clusterkit.runtime.core.builtin import call_values, calls
-from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
+from clusterkit.runtime.core.builtin.attachments import NOTHING, Encoded, joined
+from clusterkit.runtime.core.publish.chunks import Chunk
+from clusterkit.runtime.core.publish.dispatch import Dispatcher
 from clusterkit.runtime.errors import NotCallableError
 
 if TYPE_CHECKING:
@@ -81,7 +83,7 @@ class CallFuture(Future[T]):
 class _Batch:
     """Unsent calls of one function. `Chunk` describes the attributes."""
 
-    def __init__(self, function: str, chunksize: int | None, common: str, scope: str) -> None:
+    def __init__(self, function: str, chunksize: int | None, common: Encoded, scope: str) -> None:
         self.function, self.chunksize, self.common, self.scope = function, chunksize, common, scope
         self.timed_as = function
 
@@ -100,12 +102,12 @@ class _Batch:
 
 class _Submitted(_Batch):
     def __init__(
-        self, function: str, room: int = calls.CHUNK_SIZE, common: str = "", scope: str = ""
+        self, function: str, room: int = calls.CHUNK_SIZE, common: Encoded = NOTHING, scope: str = ""
     ) -> None:
         super().__init__(function, None, common, scope)
         self._room = room
-        #: Each call as JSON, with its future.
-        self.waiting: deque[tuple[str, CallFuture[Any]]] = deque()
+        #: Each call as a list of one, with its future.
+        self.waiting: deque[tuple[Encoded, CallFuture[Any]]] = deque()
 
     def __len__(self) -> int:
         return len(self.waiting)
@@ -123,7 +125,7 @@ class _Submitted(_Batch):
         claim = len(taken) == 1 and not futures[0].running()
         return Chunk(
             self.function,
-            f"[{','.join(call for call, _ in taken)}]",
+            joined([call for call, _ in taken]),
             len(taken),
             functools.partial(_settle, futures),
             claim=claim,
@@ -133,11 +135,11 @@ class _Submitted(_Batch):
             timed_as=self.timed_as,
         )
 
-    def _pop_calls(self, count: int) -> list[tuple[str, CallFuture[Any]]]:
-        taken: list[tuple[str, CallFuture[Any]]] = []
+    def _pop_calls(self, count: int) -> list[tuple[Encoded, CallFuture[Any]]]:
+        taken: list[tuple[Encoded, CallFuture[Any]]] = []
         free = self._room
         while self.waiting and len(taken) < count:
-            free -= len(self.waiting[0][0])
+            free -= self.waiting[0][0].size
             if taken and free < 0:
                 break
             taken.append(self.waiting.popleft())
@@ -171,16 +173,16 @@ class _Calls:
 
     Args:
         items: One list of arguments per call, not yet encoded.
-        chunks: Calls that are already encoded, as pairs of JSON text and the number of calls in that text.
+        chunks: Calls that are already encoded, as pairs of a list and the number of calls in that list.
         flat: Whether each call is given as a single argument instead of a list.
-        room: The characters of JSON that several calls in one message may have.
+        room: The bytes that several calls in one message may have.
         encoding: The encoding of `items`.
     """
 
     def __init__(
         self,
         items: list[Any],
-        chunks: Iterable[tuple[str, int]] = (),
+        chunks: Iterable[tuple[Encoded, int]] = (),
         *,
         flat: bool = False,
         room: int = calls.CHUNK_SIZE,
@@ -194,7 +196,7 @@ class _Calls:
     def __len__(self) -> int:
         return len(self._items) - self._next + self._ready
 
-    def take(self, count: int) -> tuple[str, int]:
+    def take(self, count: int) -> tuple[Encoded, int]:
         """Remove up to `count` calls that fit in one message. Return their JSON and their number.
 
         Raises:
@@ -207,19 +209,19 @@ class _Calls:
                 self._items, self._next = [], 0
             self._chunks.extend(calls.chunks(taken, self._room, self._encoding))
             self._ready = len(taken)
-        text, size = self._chunks.popleft()
+        encoded, size = self._chunks.popleft()
         while self._chunks:
             following, more = self._chunks[0]
-            if size + more > count or len(text) + len(following) > self._room:
+            if size + more > count or encoded.size + following.size > self._room:
                 break
             self._chunks.popleft()
-            text, size = f"{text[:-1]},{following[1:]}", size + more
+            encoded, size = joined([encoded, following]), size + more
         self._ready -= size
-        return text, size
+        return encoded, size
 
 
 class _Mapped(_Batch):
-    def __init__(self, function: str, left: _Calls, chunksize: int | None, common: str = "") -> None:
+    def __init__(self, function: str, left: _Calls, chunksize: int | None, common: Encoded = NOTHING) -> None:
         super().__init__(function, chunksize, common, uuid())
         self._left = left
         self._changed = threading.Condition()
@@ -236,7 +238,7 @@ class _Mapped(_Batch):
             if not left:  # the caller closed the result iterator
                 return None
             try:
-                text, size = left.take(count)
+                encoded, size = left.take(count)
             except Exception as error:  # noqa: BLE001 - the arguments were mutated after validation
                 self.fail(error)
                 return None
@@ -249,7 +251,7 @@ class _Mapped(_Batch):
 
         return Chunk(
             self.function,
-            text,
+            encoded,
             size,
             settle,
             stop=True,
@@ -302,7 +304,7 @@ class _Mapped(_Batch):
 
 def _chunks(
     items: Iterator[Any], chunksize: int, room: int, encoding: call_values.Encoding
-) -> Iterator[tuple[str, int]]:
+) -> Iterator[tuple[Encoded, int]]:
     while chunk := list(itertools.islice(items, chunksize)):
         yield from calls.chunks(chunk, room, encoding)
 
@@ -434,7 +436,7 @@ class ClusterExecutor(Executor):
         fn, positional, keywords = _unwrapped(fn, args, kwargs)
         function, common = self._prepared(fn, [], {})
         arguments = {"a": positional, "k": keywords} if keywords else positional
-        call = calls.to_json([arguments], self._encoding)[1:-1]
+        call = calls.to_json([arguments], self._encoding)
         calls.check_size(call)
         future: CallFuture[T] = CallFuture()
         with self._work.lock:
@@ -519,14 +521,14 @@ class ClusterExecutor(Executor):
             batch.timed_as = f"{batch.function} {hash(batch.common)}"
         self._work.batches.append(batch)
 
-    def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, str]:
-        """Return the name of `fn`, and the text with what all its calls have in common."""
+    def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, Encoded]:
+        """Return the name of `fn`, and what all its calls have in common."""
         is_pickled = self._encoding is call_values.PICKLED
         if is_pickled and callable(fn):
             function, shared = calls.label(fn), [args, kwargs, maybe_evaluate(fn)]
         else:
             function, shared = self._name_of(fn), [args, kwargs]
-        common = calls.to_json(shared, self._encoding) if is_pickled or args or kwargs else ""
+        common = calls.to_json(shared, self._encoding) if is_pickled or args or kwargs else NOTHING
         calls.check_size(common)
         return function, common
 

@@ -28,6 +28,10 @@ def echo(value: Any) -> Any:
     return value
 
 
+def pair(first: Any, second: Any) -> tuple[Any, Any]:
+    return first, second
+
+
 def zeros(count: int) -> Any:
     import numpy as np  # noqa: PLC0415 - the other functions start without it
 

@@ -305,6 +305,19 @@ def test_values_arrive_as_they_were_sent(executor: ClusterExecutor) -> None:
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("queue", ["default", "io"], ids=["json", "pickle"])
+def test_large_arrays_arrive_as_they_were_sent(
+    queue: str, app: Celery, trusted: Celery, workers: Workers, pickling: Workers
+) -> None:
+    arrays = [np.arange(size) * size for size in (2**17, *range(2**11 - 5, 2**11 + 50))]
+    with ClusterExecutor(app=trusted if queue == "io" else app, queue=queue) as executor:
+        futures = [executor.submit(computeapp.echo, array) for array in arrays]
+        np.testing.assert_equal([future.result(WAIT_TIMEOUT) for future in futures], arrays)
+        pairs = executor.map(functools.partial(computeapp.pair, arrays[-1]), arrays, timeout=WAIT_TIMEOUT)
+        np.testing.assert_equal(list(pairs), [(arrays[-1], array) for array in arrays])
+
+
+@pytest.mark.gate
 def test_tasks_take_and_return_numpy_values(app: Celery, workers: Workers) -> None:
     first, second, last = (app.signature("returned", args) for args in ([VALUES[0]], [VALUES[1]], []))
     assert repr(first.delay().get(timeout=WAIT_TIMEOUT)) == repr(VALUES[0])
@@ -313,6 +326,8 @@ def test_tasks_take_and_return_numpy_values(app: Celery, workers: Workers) -> No
 
 
 def test_an_oversized_array_needs_a_path(executor: ClusterExecutor) -> None:
+    largest = np.ones(calls.CALL_SIZE // 8 - 100)
+    assert np.array_equal(executor.submit(computeapp.echo, largest).result(WAIT_TIMEOUT), largest)
     with pytest.raises(BadInputError, match="pass its path"):
         executor.map(computeapp.echo, [1, np.zeros(2**21)])
     with pytest.raises(ResultTooLargeError, match="return its path"):

@@ -13,6 +13,7 @@ from celery import Celery
 from clusterkit.runtime import client, configure
 from clusterkit.runtime.bulk import Submission, submit_many
 from clusterkit.runtime.core.builtin import call_values
+from clusterkit.runtime.core.builtin.attachments import Encoded
 from clusterkit.runtime.core.publish.dispatch import Dispatcher
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.errors import BadInputError
@@ -57,7 +58,7 @@ def test_large_chunks_of_short_calls_share_a_message(
         executor._work.measured("tasks.compute:tile_pixels", 1, seconds)
     chunks = list(iter(lambda: executor._work.next_chunk(0, 2, 0.0), None))
     assert [chunk.count for chunk in chunks] == expected
-    assert [call for chunk in chunks for call in json.loads(chunk.calls)] == items
+    assert [call for chunk in chunks for call in json.loads(chunk.calls.text)] == items
 
 
 def test_no_more_than_eight_chunks_share_a_message_however_short_earlier_calls_were() -> None:
@@ -87,13 +88,13 @@ def test_limits_unmeasured_chunks_in_flight_until_calls_prove_slow() -> None:
 
 
 def test_map_with_a_chunksize_sends_pre_encoded_chunks() -> None:
-    left = _Calls([], [("[0, 1]", 2), ("[2]", 1)], flat=True)
+    left = _Calls([], [(Encoded("[0, 1]"), 2), (Encoded("[2]"), 1)], flat=True)
     batch = _Mapped("m:f", left, 2)
     assert len(batch) == 3
     first, second = batch.take(2), batch.take(2)
     assert first
     assert second
-    assert (first.calls, first.count, second.calls, len(batch)) == ("[0, 1]", 2, "[2]", 0)
+    assert (first.calls.text, first.count, second.calls.text, len(batch)) == ("[0, 1]", 2, "[2]", 0)
 
 
 def test_the_message_size_limit_overrides_chunksize() -> None:
@@ -101,7 +102,7 @@ def test_the_message_size_limit_overrides_chunksize() -> None:
     work.batches.append(_Mapped("m:f", _Calls(["x" * 2**18] * 10, flat=True), 10))
     assert sizes(work) == [3, 3, 3, 1]
     submitted = _Submitted("m:f")
-    submitted.waiting.extend((f'["{"x" * 2**18}"]', CallFuture()) for _ in range(5))
+    submitted.waiting.extend((Encoded("[[1]]", (bytes(2**18),)), CallFuture()) for _ in range(5))
     work.batches.append(submitted)
     work.measured("m:f", 1, 1e-6)
     assert sizes(work) == [3, 2]
@@ -177,7 +178,7 @@ def test_a_map_sends_what_all_its_calls_have_in_common_once(connected: Celery, c
     executor.map(tile, [{"a": 1}, [2]], chunksize=chunksize)
     executor._work.measured("tasks.compute:tile_pixels", 1, 1e-6)
     chunks = iter(lambda: executor._work.next_chunk(0, 1, 0.0), None)
-    assert [(chunk.calls, chunk.flat, chunk.common) for chunk in chunks] == [
+    assert [(chunk.calls.text, chunk.flat, chunk.common.text) for chunk in chunks] == [
         ("[0, 1]", True, '[[1], {"zoom": 2}]'),
         ('[[0, "a"], [1, "b"]]', False, '[[1], {"zoom": 2}]'),
         ('[{"a": 1}, [2]]', True, ""),

@@ -14,7 +14,10 @@ import functools
 import importlib
 import math
 import sys
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 #: The `__type__` of the value, in the envelope that kombu has for registered types.
 MARKER: Final = "clusterkit.numpy"
@@ -46,15 +49,18 @@ def describe(value: Any) -> dict[str, Any]:
     }
 
 
-def encode(value: Any) -> dict[str, Any]:
-    """Return the JSON form of a NumPy array or scalar. Raise the same error as `describe`."""
+def encode(value: Any, form: Callable[[bytes], Any] | None = None) -> dict[str, Any]:
+    """Return the JSON form of a NumPy array or scalar. Raise the same error as `describe`.
+
+    ``form`` returns what stands for the bytes, in place of Base64.
+    """
     fields = describe(value)
     data = value.tobytes(fields["order"])[: value.nbytes]  # NumPy pads an empty string
-    return {**fields, "data": binascii.b2a_base64(data, newline=False).decode()}
+    return {**fields, "data": form(data) if form else binascii.b2a_base64(data, newline=False).decode()}
 
 
 def decode(fields: Any) -> Any:
-    """Reverse `encode`. An array is writable.
+    """Reverse `encode`. The field `data` may also be a `memoryview`. An array is writable.
 
     Raises:
         ValueError: ``fields`` is malformed, or describes an array of Python objects.
@@ -62,8 +68,8 @@ def decode(fields: Any) -> Any:
     """
     numpy = importlib.import_module("numpy")
     try:
-        dtype, shape = _type_of(fields["dtype"]), fields["shape"]
-        data = bytearray(binascii.a2b_base64(fields["data"]))
+        dtype, shape, data = _type_of(fields["dtype"]), fields["shape"], fields["data"]
+        data = bytearray(data if isinstance(data, memoryview) else binascii.a2b_base64(data))
         if math.prod(map(int, shape or ())) * dtype.itemsize != len(data):
             raise ValueError(f"{len(data)} bytes do not fit a NumPy array of {dtype} with the shape {shape}")
         array = numpy.ndarray(shape or (), dtype, data, order=fields["order"])

@@ -1,25 +1,27 @@
 """Encodes the arguments and return values of `ClusterExecutor`, so that they arrive as they were sent.
 
-Every encoding turns a list of values into the text of a JSON list, and such texts can be concatenated. The
-message itself is therefore always JSON, and a worker unpickles only after it has checked its own cluster
+Every encoding turns a list of values into a JSON list with `attachments`, and such lists can be concatenated.
+Decoding a message therefore runs no code, and a worker unpickles only after it has checked its own cluster
 file. With Celery's pickle serializer, the node's main process would load the caller's code.
 """
 
 from __future__ import annotations
 
 import binascii
+import functools
 import importlib
 import os
 import pickle
 import sys
 from collections import Counter, OrderedDict
 from importlib.util import find_spec
-from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from kombu.utils import json as kombu_json
 
 from clusterkit.runtime.contract import numpy_values
+from clusterkit.runtime.core.builtin import attachments
+from clusterkit.runtime.core.builtin.attachments import Encoded, in_base64
 from clusterkit.runtime.errors import NotCallableError
 
 if TYPE_CHECKING:
@@ -42,7 +44,6 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
     numpy_values.MARKER: numpy_values.decode,
     **{marker: lambda pairs, kind=kind: kind(dict(pairs)) for kind, marker in _MAPPINGS.items()},  # type: ignore[misc]
 }
-_PLACEHOLDER: Final = os.urandom(16).hex()
 #: Identifies the bytecode that this interpreter runs, as in `cpython-311`.
 _PYTHON: Final = sys.implementation.cache_tag
 #: The function of cloudpickle that a pickle with bytecode names.
@@ -56,8 +57,20 @@ class Encoding:
     #: Completes "the arguments are not ...".
     requirement = "JSON-serializable"
 
-    def dumps(self, values: list[Any]) -> str:
-        """Return ``values`` as the text of a JSON list. The values' own code may raise any exception."""
+    def encode(self, values: list[Any]) -> Encoded:
+        """Return ``values`` as a JSON list with attachments. The values' own code may raise any exception."""
+        attached: list[bytes] = []
+
+        def attach(data: bytes) -> Any:
+            if len(data) < attachments.SMALLEST:
+                return in_base64(data)
+            attached.append(data)
+            return {"__type__": attachments.MARKER, "__value__": len(data)}
+
+        return Encoded(self.dumps(values, attach), tuple(attached))
+
+    def dumps(self, values: list[Any], form: Callable[[bytes], Any] = in_base64) -> str:  # noqa: ARG002
+        """Return ``values`` as the text of a JSON list. ``form`` returns what stands for binary data."""
         return str(kombu_json.dumps(values))
 
     def check(self, values: list[Any]) -> int:
@@ -75,20 +88,9 @@ class Exact(Encoding):
 
     name = "exact"
 
-    def dumps(self, values: list[Any]) -> str:
+    def dumps(self, values: list[Any], form: Callable[[bytes], Any] = in_base64) -> str:
         """Return ``values`` as the text of a JSON list."""
-        arrays: list[str] = []
-
-        def without_data(array: Any) -> dict[str, Any]:
-            fields = numpy_values.encode(array)
-            arrays.append(fields["data"])
-            return {**fields, "data": _PLACEHOLDER}
-
-        # Base64 needs no escaping, for which the JSON encoder would take 2 ms for each MB.
-        text = super().dumps(_tagged(values, without_data))
-        if not arrays:
-            return text
-        return "".join(chain.from_iterable(zip(text.split(_PLACEHOLDER), [*arrays, ""], strict=True)))
+        return super().dumps(_tagged(values, lambda value: numpy_values.encode(value, form)))
 
     def check(self, values: list[Any]) -> int:
         """Raise what `dumps` would raise, without encoding arrays. Return the bytes of the largest one."""
@@ -104,16 +106,15 @@ class Exact(Encoding):
 
 
 class Pickled(Encoding):
-    """Pickles in Base64. With cloudpickle, they include the code of functions that cannot be imported."""
+    """Pickles. With cloudpickle, they include the code of functions that cannot be imported."""
 
     name = "pickle"
     requirement = "picklable"
 
-    def dumps(self, values: list[Any]) -> str:
-        """Return a JSON list with one string: the Python version, if the pickle needs it, and the pickle."""
+    def dumps(self, values: list[Any], form: Callable[[bytes], Any] = in_base64) -> str:
+        """Return a JSON list with one pair: the Python version, if the pickle needs it, and the pickle."""
         data = _pickler().dumps(values, pickle.HIGHEST_PROTOCOL)
-        python = _PYTHON if _HAS_BYTECODE in data else ""
-        return f'["{python}:{binascii.b2a_base64(data, newline=False).decode()}"]'
+        return super().dumps([[_PYTHON if _HAS_BYTECODE in data else "", form(data)]])
 
     def check(self, values: list[Any]) -> int:
         """Raise what `dumps` would raise, without keeping the pickle."""
@@ -122,20 +123,20 @@ class Pickled(Encoding):
         return 0
 
     def restore(self, parsed: list[Any]) -> list[Any]:
-        """Unpickle the strings in ``parsed``, which can run any code, and return their values.
+        """Unpickle the pairs in ``parsed``, which can run any code, and return their values.
 
         Raises:
             NotCallableError: a pickle has the bytecode of another Python version.
         """
         values = []
-        for text in parsed:
-            python, _, data = text.partition(":")
+        for python, data in parsed:
             if python not in {"", _PYTHON}:
                 raise NotCallableError(
                     f"a function that was pickled by {python} cannot run on {_PYTHON}. Use the same Python"
                     " version as the workers, or move the function to a module of the deployed app"
                 )
-            values += pickle.loads(binascii.a2b_base64(data))  # noqa: S301 - the inventory allows pickle
+            raw = data if isinstance(data, memoryview) else binascii.a2b_base64(data)
+            values += pickle.loads(raw)  # noqa: S301 - the inventory allows pickle
         return values
 
 
@@ -180,9 +181,9 @@ def has_sent_code(function: str) -> bool:
     return "<" in function or any(f"{module}.".startswith(f"{name}.") for name in ("__main__", *packages))
 
 
-def parse(text: str | bytes) -> Any:
-    """Parse JSON that may hold values in any encoding. This never unpickles."""
-    return kombu_json.loads(text, object_hook=_untagged)
+def parse(text: str | bytes, attached: attachments.Reader | None = None) -> Any:
+    """Parse JSON that may hold values in any encoding, and read its attachments. This never unpickles."""
+    return kombu_json.loads(text, object_hook=functools.partial(_untagged, attached))
 
 
 def _pickler() -> Any:
@@ -216,10 +217,12 @@ def _tagged(value: Any, of_numpy: Callable[[Any], Any]) -> Any:
     return value  # kombu encodes or refuses it
 
 
-def _untagged(fields: dict[str, Any]) -> Any:
+def _untagged(attached: attachments.Reader | None, fields: dict[str, Any]) -> Any:
     if "__type__" not in fields:
         return fields
     marker = fields["__type__"]
+    if attached and marker == attachments.MARKER:
+        return attached.read(fields.get("__value__"))
     if type(marker) is str and marker in _DECODERS and fields.keys() == {"__type__", "__value__"}:
         return _DECODERS[marker](fields["__value__"])
     return kombu_json.object_hook(fields)

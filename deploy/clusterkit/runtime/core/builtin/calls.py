@@ -31,7 +31,8 @@ from kombu.utils.functional import maybe_list
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
-from clusterkit.runtime.core.builtin import call_values
+from clusterkit.runtime.core.builtin import attachments, call_values
+from clusterkit.runtime.core.builtin.attachments import Encoded
 from clusterkit.runtime.core.builtin.call_values import EXACT, PICKLED, PLAIN, Encoding
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
@@ -48,13 +49,20 @@ SETTING: Final = "clusterkit_callables"
 #: After this many deliveries the calls fail instead of running. They probably kill their process, although
 #: drains and lost connections count too. The broker would dead-letter the message after 20.
 MAX_DELIVERIES: Final = 10
-#: Maximum characters of JSON in a chunk of several calls. Larger messages are no faster.
+#: Maximum bytes in a chunk of several calls. Larger messages are no faster.
 CHUNK_SIZE: Final = 2**20
-#: Maximum characters of JSON in one call; 1 MiB is reserved for the rest of the message.
+#: Maximum bytes in one call; 1 MiB is reserved for the rest of the message.
 CALL_SIZE: Final = MAX_MESSAGE_SIZE - 2**20
 #: Characters of a function's name that lists show.
 _LONGEST_LABEL: Final = 200
+_SENDABLE: Final = (
+    "only ints, floats, strings, lists, tuples, dicts, dates, decimals, bytes or NumPy values: convert a set"
+    " with list(), a path with str(), and a complex number with numpy.complex128(). Other types need pickle"
+    " in the inventory's `serializers`"
+)
 _TOO_LARGE_ADVICE: Final = "save the data where the caller and the workers can read it, and {} its path"
+#: Starts the envelope of a type that kombu's decoder may refuse.
+_OWN_TYPE: Final = '"__type__": "clusterkit.'
 #: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
 TERMINATED: Final = -(256 - signal.SIGTERM)
 #: Prefix of the key that a worker sets to start a call, or a producer to cancel it. The first write wins.
@@ -207,6 +215,7 @@ def _without_policies(function: str, target: Any) -> Callable[..., Any]:
 
 def register(app: Celery) -> None:
     """Register the task `clusterkit.call` with `app`."""
+    attachments.register()
 
     @app.task(  # type: ignore[untyped-decorator]
         name=CALL, ignore_result=True, store_errors_even_if_ignored=True, **BUILT_IN
@@ -220,6 +229,7 @@ def register(app: Celery) -> None:
         claim: bool = False,  # noqa: FBT001, FBT002
         flat: bool = False,  # noqa: FBT001, FBT002
         common: str = "",
+        attached: bytes | str = b"",
     ) -> None:
         """Run a batch of calls to one function, and publish the return values and errors through Redis.
 
@@ -232,9 +242,10 @@ def register(app: Celery) -> None:
             claim: Check first whether the caller has cancelled the batch, and if so run nothing.
             flat: Treat each item of `calls` as the call's only argument.
             common: `[args, kwargs]` as JSON, to add to every call. In a pickle, the function may follow.
+            attached: The attachments of `common`, and then those of `calls`.
         """
         backend, request = task.backend, task.request
-        deliveries = request.get("x-delivery-count") or 0
+        deliveries, encoding = request.get("x-delivery-count") or 0, request.get(CALL_ENCODING)
         if not _may_start(backend, request, channel, claim=claim):
             # Report it anyway: the sender may have lost the store's reply to its cancellation.
             outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
@@ -247,10 +258,30 @@ def register(app: Celery) -> None:
                 )
             )
         else:
-            encoding = request.get(CALL_ENCODING)
-            outcome = _run(app, function, calls, stop=stop, flat=flat, common=common, encoding=encoding)
+            outcome = _run(
+                app,
+                function,
+                calls,
+                stop=stop,
+                flat=flat,
+                common=common,
+                attached=attached,
+                encoding=encoding,
+            )
         outcome["by"] = f"{request.hostname}/{os.getpid()}"
-        backend.publish_result(request, _encoded(outcome), channel)
+        _publish(backend, request, _encoded(outcome), channel)
+
+
+def _publish(backend: Any, request: Any, outcome: Encoded, channel: str) -> None:
+    """Store and publish `outcome` as a result that any reader can decode, as a redelivery's worker must."""
+    text, beside = outcome.text, {}
+    if outcome.attached:
+        # A new name for each run, or the caller could get one run's result with another's attachments.
+        name, value = f"attachment-{celery.uuid()}", attachments.packed(text, outcome.attached)
+        text, beside = json.dumps({"attachment": name, "bytes": len(value)}), {name: value}
+    elif request.get(CALL_ENCODING) and _OWN_TYPE in text:
+        text = json.dumps(text)
+    backend.publish_result(request, text, channel, beside)
 
 
 def _may_start(backend: Any, request: Any, channel: str, *, claim: bool) -> bool:
@@ -279,23 +310,25 @@ def _run(  # noqa: PLR0913
     stop: bool,
     flat: bool = False,
     common: str = "",
+    attached: bytes | str = b"",
     encoding: object = None,
 ) -> dict[str, Any]:
     """Run the calls, and return their outcome. Its `values` are encoded."""
     try:
         codec = call_values.of_message(app, encoding)
-        target = _target(app, function, common, codec)
+        reader = attachments.Reader(attached)
+        target = _target(app, function, call_values.parse(common, reader) if common else [[], {}], codec)
         # Decoded here, so that the worker's main process only has to read a string.
-        items = codec.restore(call_values.parse(calls) if isinstance(calls, str) else calls)
+        items = codec.restore(call_values.parse(calls, reader) if isinstance(calls, str) else calls)
     except Exception as error:  # noqa: BLE001 - importing may raise anything
         if isinstance(error, ModuleNotFoundError):
             error.args = (f"{error} on the worker; add it to the deployed app or its dependencies",)
         return _without_run(error)
     started = time.perf_counter()
     values, errors = _call_all(_each_flat if flat else _each, target, items, stop=stop)
-    text = _encoded_values(values, errors, codec)
+    encoded = _encoded_values(values, errors, codec)
     return {
-        "values": text,
+        "values": encoded,
         "errors": {number: _description(error, codec) for number, error in errors.items()},
         # With the encoding, so that calls with large results get small chunks.
         "seconds": time.perf_counter() - started,
@@ -303,14 +336,14 @@ def _run(  # noqa: PLR0913
     }
 
 
-def _target(app: Celery, function: str, common: str, codec: Encoding) -> Callable[..., Any]:
+def _target(app: Celery, function: str, common: list[Any], codec: Encoding) -> Callable[..., Any]:
     """Return the function to call, with the arguments that all calls have."""
     if codec is PICKLED:
-        arguments, keywords, *sent = codec.restore(call_values.parse(common))
+        arguments, keywords, *sent = codec.restore(common)
         target = _without_policies(function, *sent) if sent else resolve(app, function)
     else:
         target = resolve(app, function)
-        arguments, keywords = call_values.parse(common) if common else ((), {})
+        arguments, keywords = common
     return functools.partial(target, *arguments, **keywords) if arguments or keywords else target
 
 
@@ -350,7 +383,7 @@ def _each_flat(target: Callable[..., Any], items: Iterator[Any], values: list[An
 
 
 def _without_run(error: Exception) -> dict[str, Any]:
-    return {"values": "[]", "errors": {}, "error": _description(error, PLAIN), "seconds": 0.0}
+    return {"values": Encoded("[]"), "errors": {}, "error": _description(error, PLAIN), "seconds": 0.0}
 
 
 def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
@@ -374,43 +407,43 @@ def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
     return description
 
 
-def _encoded(outcome: dict[str, Any]) -> str:
-    """Return `outcome` as JSON. Its `values` are JSON already."""
+def _encoded(outcome: dict[str, Any]) -> Encoded:
+    """Return `outcome` as JSON. Its `values` are encoded already."""
     others = kombu_json.dumps({name: value for name, value in outcome.items() if name != "values"})
-    return f'{others[:-1]}, "values": {outcome["values"]}}}'
+    text, attached = outcome["values"]
+    return Encoded(f'{others[:-1]}, "values": {text}}}', attached)
 
 
-def _encoded_values(values: list[Any], errors: dict[str, BaseException], codec: Encoding) -> str:
+def _encoded_values(values: list[Any], errors: dict[str, BaseException], codec: Encoding) -> Encoded:
     """Return the return `values` as JSON. Add an error for each that is too large or not serializable."""
     with contextlib.suppress(Exception):  # a value's own code may raise anything
-        if len(text := codec.dumps(values)) <= MAX_MESSAGE_SIZE:
-            return text
-    texts = []
+        if (encoded := codec.encode(values)).size <= MAX_MESSAGE_SIZE:
+            return encoded
+    lists = []
     for number, value in enumerate(values):
         try:
-            text = codec.dumps([value])
+            encoded = codec.encode([value])
         except Exception as error:  # noqa: BLE001 - as above
             problem = f"the function returned a value that is not {codec.requirement}: {error}"
-            errors[str(number)], text = TypeError(problem), codec.dumps([None])
-        if len(text) > MAX_MESSAGE_SIZE:
-            problem = f"the result has {len(text):,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
+            advice = "" if codec is PICKLED else f". Return {_SENDABLE}"
+            errors[str(number)], encoded = TypeError(problem + advice), codec.encode([None])
+        if encoded.size > MAX_MESSAGE_SIZE:
+            problem = f"the result has {encoded.size:,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
             errors[str(number)] = ResultTooLargeError(f"{problem}: {_TOO_LARGE_ADVICE.format('return')}")
-            text = codec.dumps([None])
-        texts.append(text[1:-1])
-    return f"[{', '.join(texts)}]"
+            encoded = codec.encode([None])
+        lists.append(encoded)
+    return attachments.joined(lists)
 
 
 def _refusal(codec: Encoding, error: Exception) -> BadInputError:
-    advice = "pass numbers, strings, lists, tuples, dicts, dates, decimals, bytes or NumPy arrays"
-    return BadInputError(
-        f"the arguments are not {codec.requirement}: {error}", next_step="" if codec is PICKLED else advice
-    )
+    advice = "" if codec is PICKLED else f"pass {_SENDABLE}"
+    return BadInputError(f"the arguments are not {codec.requirement}: {error}", next_step=advice)
 
 
-def to_json(items: list[Any], codec: Encoding = EXACT) -> str:
+def to_json(items: list[Any], codec: Encoding = EXACT) -> Encoded:
     """Return `items` as a JSON list, or raise `BadInputError` if one is not serializable."""
     try:
-        return codec.dumps(items)
+        return codec.encode(items)
     except Exception as error:  # a value's own code may raise anything
         raise _refusal(codec, error) from error
 
@@ -421,7 +454,7 @@ def check_json(items: list[Any], codec: Encoding = EXACT) -> None:
         largest = codec.check(items)
     except Exception as error:  # as above
         raise _refusal(codec, error) from error
-    _check_length(largest * 4 // 3)  # in Base64
+    _check_length(largest)
 
 
 def chunk_size(app: celery.Celery) -> int:
@@ -429,33 +462,34 @@ def chunk_size(app: celery.Celery) -> int:
     return min(CHUNK_SIZE, size_limits.largest(app) // 4)
 
 
-def chunks(items: list[Any], size: int = CHUNK_SIZE, codec: Encoding = EXACT) -> Iterator[tuple[str, int]]:
-    """Split `items` into chunks of `size` characters. Yield each chunk's JSON and number of items.
+def chunks(
+    items: list[Any], size: int = CHUNK_SIZE, codec: Encoding = EXACT
+) -> Iterator[tuple[Encoded, int]]:
+    """Split `items` into chunks of `size` bytes. Yield each chunk's JSON and number of items.
 
     Raises:
         BadInputError: An item is not JSON-serializable, or is too large on its own.
     """
-    text = to_json(items, codec)
-    if len(text) > size and len(items) > 1:
-        count = max(len(items) * size // len(text), 1)
+    encoded = to_json(items, codec)
+    if encoded.size > size and len(items) > 1:
+        count = max(len(items) * size // encoded.size, 1)
         for start in range(0, len(items), count):
             yield from chunks(items[start : start + count], size, codec)
     else:
-        check_size(text)
-        yield text, len(items)
+        check_size(encoded)
+        yield encoded, len(items)
 
 
-def check_size(text: str) -> None:
-    """Raise `BadInputError` if `text`, the JSON of one call, does not fit in a message."""
+def check_size(call: Encoded) -> None:
+    """Raise `BadInputError` if the arguments of one `call` do not fit in a message."""
     # The message embeds the JSON as a string, which escapes these two characters.
-    if 2 * len(text) > CALL_SIZE:
-        _check_length(len(text) + text.count('"') + text.count("\\"))
+    if 2 * call.size > CALL_SIZE:
+        _check_length(call.size + call.text.count('"') + call.text.count("\\"))
 
 
 def _check_length(size: int) -> None:
     if size > CALL_SIZE:
         raise BadInputError(
-            f"the arguments of a call are {size / 2**20:.1f} MiB of JSON; the limit is"
-            f" {CALL_SIZE / 2**20:.0f} MiB",
+            f"the arguments of a call have {size / 2**20:.1f} MiB; the limit is {CALL_SIZE / 2**20:.0f} MiB",
             next_step=_TOO_LARGE_ADVICE.format("pass"),
         )

@@ -1,7 +1,8 @@
 """The background thread of a ``ClusterExecutor``: sends chunks of calls and collects their results.
 
 Workers publish the results of all chunks on one pub/sub channel, so a chunk needs no subscription of its own.
-The thread also polls for results, in case it missed a message.
+The thread also polls for results, in case it missed a message. A result with attachments only names the key
+that has them, because publishing would send them to the store twice.
 
 A single call is cancelled by a claim, which decides exactly whether it runs. Other chunks are cancelled by
 their scope, such as one `map`: a claim for each would cost a write to the store's disk.
@@ -20,9 +21,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from concurrent.futures import CancelledError, Future
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 from celery import uuid
@@ -32,8 +31,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
-from clusterkit.runtime.core.builtin import call_values, calls
-from clusterkit.runtime.core.publish import long_texts
+from clusterkit.runtime.core.builtin import attachments, call_values, calls
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
@@ -44,6 +42,7 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
+    from clusterkit.runtime.core.publish.chunks import Chunk, Outcomes, Work
     from clusterkit.runtime.core.store import backend
 
 logger: logging.Logger = get_logger(__name__)
@@ -60,14 +59,11 @@ _PONG_TIMEOUT: Final = 5.0
 _TICK: Final = 0.5
 #: Results fetched or deleted per command.
 _BATCH: Final = 100
-#: Characters sent before the thread reads results again. The store disconnects a subscriber that lags.
+#: Bytes sent or fetched before the thread reads results again. The store disconnects a subscriber that lags.
 _BURST: Final = 4 * 2**20
 #: Stands for every scope.
 _ALL: Final = "*"
 _STORE_ERRORS: Final = (redis.exceptions.RedisError, OSError)
-
-#: The calls' return values, and their exceptions by call index.
-Outcomes = tuple[list[Any], dict[int, BaseException]]
 
 
 class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
@@ -81,83 +77,6 @@ class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
         return f'\n"""\n{self.tb}"""'
 
 
-@dataclass(eq=False)
-class Chunk:
-    """Calls of one function that are sent to a worker together, in one task message.
-
-    Attributes:
-        calls: The arguments of all calls, as JSON.
-        count: The number of calls.
-        settle: A callback that receives the list of return values and a dict of call index -> exception.
-        claim: Whether ``future`` can still be cancelled after the message was sent.
-        future: The call's future, if the chunk consists of a single call.
-        scope: The id under which the chunk can be cancelled together with others.
-        timed_as: The key under which the duration of the calls is recorded. Default: ``function``.
-        may_have_started: Whether a worker has announced the start, or the thread may have missed that.
-    """
-
-    function: str
-    calls: str
-    count: int
-    settle: Callable[[list[Any], dict[int, BaseException]], None]
-    stop: bool = False
-    claim: bool = False
-    flat: bool = False
-    common: str = ""
-    future: Any = None
-    scope: str = ""
-    timed_as: str = ""
-    sent_at: float = 0.0
-    may_have_started: bool = False
-
-    def start(self) -> None:
-        """Record that a worker has started the calls."""
-        self.may_have_started = True
-        if self.future is not None and not self.future.running():
-            with contextlib.suppress(RuntimeError):
-                self.future.set_running_or_notify_cancel()
-
-    def cancel(self) -> None:
-        """Mark the calls as cancelled and wake their waiters, once no worker can start them."""
-        if self.future is not None:
-            Future.cancel(self.future)  # the subclass would ask the result store again
-        self.fail(CancelledError())  # only notifies, unless the future is marked as running
-
-    def fail(self, error: BaseException) -> None:
-        """Fail every call with ``error``."""
-        self.settle(*self.failed(error))
-
-    def failed(self, error: BaseException) -> Outcomes:
-        """Return the ``(values, errors)`` pair that reports every call as failed with ``error``."""
-        return [None] * self.count, dict.fromkeys(range(self.count), error)
-
-
-class Work(Protocol):
-    """The function calls that were submitted to a ``ClusterExecutor`` but not yet sent to the broker."""
-
-    closed: bool
-
-    @property
-    def idle(self) -> bool:
-        """Whether no call is waiting to be sent."""
-
-    def close_if_idle(self) -> bool:
-        """If every call has been sent, stop accepting calls and return True. Otherwise return False."""
-
-    def take_all(self) -> list[Any]:
-        """Remove and return all batches of unsent calls. Each has the methods ``fail`` and ``cancel``."""
-
-    def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
-        """Return the calls for the next message, or None if nothing should be sent now.
-
-        ``in_flight`` is the number of sent messages that await a result, and ``waited`` is the age of the
-        oldest, in seconds. ``processes`` is the number of worker processes that have returned results.
-        """
-
-    def measured(self, function: str, count: int, seconds: float) -> None:
-        """Record that ``count`` calls of ``function`` took ``seconds``."""
-
-
 class Dispatcher:
     """Sends an executor's calls and collects their results, in a thread that starts with the first call."""
 
@@ -167,14 +86,16 @@ class Dispatcher:
         self._options: dict[str, Any] = {"queue": queue} if queue else {}
         self._channel = self._backend.get_key_for_task(uuid()).decode()
         self.encoding = call_values.of_sender(app)
-        #: By function and scope.
-        self._makers: dict[tuple[str, str], Maker] = {}
+        #: By function, scope and serializer.
+        self._makers: dict[tuple[str, str, str], Maker] = {}
         #: Module -> the hashes of its deployed source that were compared, or None after a warning.
         self._compared: dict[str, set[str] | None] = {}
         self._pipeline: Pipeline | None = None
         self._numbers = itertools.count()
         #: Task id -> chunk without a result; only the thread changes it.
         self._sent: dict[str, Chunk] = {}
+        #: Task id -> result whose attachment has yet to be fetched. Its chunk is still in `_sent`.
+        self._unfetched: dict[str, dict[str, Any]] = {}
         self._revoked: deque[str] = deque()
         self._cancelled_scopes: deque[str] = deque()
         #: Whether the last cancellation failed to reach the store.
@@ -293,9 +214,10 @@ class Dispatcher:
         self._listen()
         has_more = self._send()
         try:
-            self._wait(0 if has_more else _TICK)
+            self._wait(0 if has_more or (self._unfetched and self._listener) else _TICK)
             self._receive()
             self._cancel_scopes()
+            self._fetch()
         except _STORE_ERRORS as error:
             self._lose(error)
         while self._revoked:
@@ -351,12 +273,13 @@ class Dispatcher:
             chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
             if chunk is None:
                 return False
-            size += len(chunk.calls) + len(chunk.common)
+            size += chunk.calls.size + chunk.common.size
             self._publish(self._dispatch, chunk)
         return True
 
-    def _maker(self, function: str, scope: str) -> Maker:
-        if (function, scope) not in self._makers:
+    def _maker(self, function: str, scope: str, serializer: str) -> Maker:
+        key = function, scope, serializer
+        if key not in self._makers:
             if len(self._makers) >= _BATCH:
                 self._makers.clear()
             headers = {CALL_ENCODING: self.encoding.name, CALL_SCOPE: scope}
@@ -365,26 +288,24 @@ class Dispatcher:
                 "shadow": function,
                 "argsrepr": f"({function}, ...)",
                 "headers": headers,
+                "serializer": serializer,
             }
-            self._makers[function, scope] = Maker(self._app, self._app.tasks[calls.CALL], options)
-        return self._makers[function, scope]
+            self._makers[key] = Maker(self._app, self._app.tasks[calls.CALL], options)
+        return self._makers[key]
 
     def _dispatch(self, chunk: Chunk) -> None:
         task_id, function = uuid(), chunk.function
         chunk.sent_at = time.monotonic()
         self._sent[task_id] = chunk  # first, so that any error below can fail the chunk
-        maker = self._maker(function, chunk.scope)
+        serializer, attached = attachments.as_argument(chunk.common.attached + chunk.calls.attached)
+        maker = self._maker(function, chunk.scope, serializer)
         if self._pipeline is None:
             deadline = self._app.conf.get("clusterkit_publish_deadline")
             self._pipeline = Pipeline(self._app, self, window=WINDOW, timeout=deadline)
         number = next(self._numbers)
-        others = (self._channel, chunk.stop, chunk.claim, chunk.flat, chunk.common)
+        others = (self._channel, chunk.stop, chunk.claim, chunk.flat, chunk.common.text, *attached)
         try:
-            message = long_texts.message(
-                self._app.tasks[calls.CALL],
-                chunk.calls,
-                lambda text: maker.message(number, task_id, (function, text, *others), {}),
-            )
+            message = maker.message(number, task_id, (function, chunk.calls.text, *others), {})
         except MessageTooLargeError as error:  # the shared arguments plus one large call
             self._sent.pop(task_id).fail(error)
             return
@@ -509,12 +430,38 @@ class Dispatcher:
             return
         if status not in READY_STATES:
             return  # the worker lost its connection, and the message will be redelivered
+        if isinstance(result := meta.get("result"), dict) and result.keys() == {"attachment", "bytes"}:
+            if chunk is not None:
+                chunk.may_have_started = True
+                self._unfetched[task_id] = meta
+                return
+            self._received.append(self._backend.get_key_for_task(result["attachment"]))
+        self._finish(meta)
+
+    def _fetch(self) -> None:
+        """Fetch the attachments of the oldest results in one request, and finish their chunks."""
+        if not self._unfetched or self._listener is None:
+            return
+        results, size = [], 0
+        for meta in self._unfetched.values():
+            results.append(meta)
+            if (size := size + meta["result"]["bytes"]) >= _BURST:
+                break
+        keys = [self._backend.get_key_for_task(meta["result"]["attachment"]) for meta in results]
+        for meta, key, value in zip(results, keys, self._backend.mget(keys), strict=True):
+            del self._unfetched[meta["task_id"]]
+            self._received.append(key)
+            missing = LookupError(f"the result store no longer has {key.decode()}; submit the call again")
+            self._finish({**meta, "result": missing if value is None else value})
+
+    def _finish(self, meta: dict[str, Any]) -> None:
+        task_id = meta["task_id"]
         self._received.append(self._backend.get_key_for_task(task_id))
         if len(self._received) >= _BATCH:
             self._delete_received()
+        chunk = self._sent.pop(task_id, None)
         if chunk is None:
             return  # cancelled, or a duplicate
-        del self._sent[task_id]
         if _cancelled(meta["result"]):  # this answer can overtake the store's reply to `_revoke`
             chunk.cancel()
             return
@@ -532,6 +479,11 @@ class Dispatcher:
             return chunk.failed(result)
         if meta["status"] != "SUCCESS":
             return chunk.failed(self._exception(result, meta.get("traceback")))
+        if isinstance(result, bytes):
+            text, attached = attachments.unpacked(result)
+            result = call_values.parse(text, attachments.Reader(attached))
+        elif isinstance(result, str):
+            result = call_values.parse(result)
         self._processes[result["by"]] = time.monotonic()
         if result.get("error"):
             return chunk.failed(self._exception(result["error"], result["error"]["traceback"]))

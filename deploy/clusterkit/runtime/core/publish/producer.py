@@ -19,6 +19,7 @@ from clusterkit.runtime.contract import hidden_arguments, message_size, priority
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import server_waits
+from clusterkit.runtime.core.builtin import attachments
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import argsrepr, priorities, refusals, sender, tracing
 from clusterkit.runtime.core.publish.deadline import TimedProducer
@@ -94,6 +95,13 @@ class CapturableAMQP(celery.app.amqp.AMQP):
     def Queues(self, queues: Any, *args: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name
         """Return the cluster's queues, if any, in place of `task_queues`, which the app may still change."""
         return super().Queues(self.app.conf.get("clusterkit_queues") or queues, *args, **options)
+
+    def TaskConsumer(self, *args: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name
+        """Return a worker's consumer. On a cluster, it also accepts an executor's calls with attachments."""
+        consumer = super().TaskConsumer(*args, **options)
+        if self.app.conf.get("clusterkit_cluster_file") and "application/json" in (consumer.accept or ()):
+            consumer.accept.add(attachments.CONTENT_TYPE)
+        return consumer
 
     @property
     def producer_pool(self) -> Any:

@@ -47,7 +47,7 @@ from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from celery import Celery
 
@@ -371,10 +371,16 @@ class Backend(EncodingBackend):
                 " next to client.json (docs/howto/producers.md#revoke-and-abort-tasks)",
             ) from error
 
-    def write_and_publish(self, key: Any, value: Any, expires: int | None, channel: Any = None) -> None:
-        """Store ``value`` and publish it on ``channel``, which defaults to ``key``."""
+    def write_and_publish(
+        self, key: Any, value: Any, expires: int | None, channel: Any = None, beside: Iterable[Any] = ()
+    ) -> None:
+        """Store ``value`` and publish it on ``channel``, which defaults to ``key``.
+
+        ``beside`` has pairs of another key and its value. They are stored first, and not published.
+        """
         with self.client.pipeline(transaction=False) as pipe:
-            pipe.set(key, value, ex=(self.expires if expires is None else expires) or None)
+            for pair in (*beside, (key, value)):
+                pipe.set(*pair, ex=(self.expires if expires is None else expires) or None)
             if self.cluster.store_is_replicated:
                 # Published after the confirmation, so a result that a client has seen survives a failover.
                 # Not in the same request: see `replication._ONE_SEGMENT`.
@@ -383,11 +389,15 @@ class Backend(EncodingBackend):
             pipe.publish(channel or key, value)
             pipe.execute()
 
-    def publish_result(self, request: Any, result: str, channel: str) -> None:
-        """Store the JSON text ``result`` as the task's success, and publish it on the Redis ``channel``."""
+    def publish_result(self, request: Any, result: str, channel: str, beside: dict[str, bytes]) -> None:
+        """Store the JSON text ``result`` as the task's success, and publish it on the Redis ``channel``.
+
+        The values of ``beside`` are stored under the keys that tasks with their names as ids would have.
+        """
+        others = [(self.get_key_for_task(name), value) for name, value in beside.items()]
         fields = json.dumps({"status": states.SUCCESS, "task_id": request.id, **publish_ids.marks(request)})
         meta = f'{fields[:-1]}, "result": {result}}}'
-        self.ensure(self.write_and_publish, (self.get_key_for_task(request.id), meta, None, channel))
+        self.ensure(self.write_and_publish, (self.get_key_for_task(request.id), meta, None, channel, others))
 
     def claim(self, key: str, claimed_as: bytes, task_id: str, channel: str) -> bool:
         """Atomically decide whether a task starts or is cancelled: the first caller to set ``key`` wins.

@@ -8,6 +8,7 @@ import json
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from kombu.utils import json as kombu_json
 from clusterkit.runtime import script
 from clusterkit.runtime.compat.app import numpy_types
 from clusterkit.runtime.contract import numpy_values
-from clusterkit.runtime.core.builtin import call_values, calls
+from clusterkit.runtime.core.builtin import attachments, call_values, calls
 from clusterkit.runtime.core.builtin.call_values import EXACT, PICKLED
 from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import BadInputError, NotCallableError
@@ -45,7 +46,12 @@ VALUES = st.recursive(
 
 
 def sent(value: Any) -> Any:
-    return EXACT.restore(call_values.parse(calls.to_json([value])))[0]
+    return decoded(calls.to_json([value]))[0]
+
+
+def decoded(encoded: attachments.Encoded, codec: call_values.Encoding = EXACT) -> list[Any]:
+    text, attached = attachments.unpacked(attachments.packed(*encoded))
+    return codec.restore(call_values.parse(text, attachments.Reader(attached)))
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)
@@ -64,8 +70,10 @@ def test_a_dict_that_looks_like_an_envelope_stays_a_dict() -> None:
     arrays.arrays(arrays.nested_dtypes(max_leaves=3), arrays.array_shapes(min_dims=0, min_side=0, max_side=3))
 )
 def test_arrays_keep_their_type_shape_and_items(array: Any) -> None:
-    for value in (array, array.T, array[::2] if array.ndim else array):
-        received = sent(value)
+    values = (array, array.T, array[::2] if array.ndim else array)
+    with mock.patch.object(attachments, "SMALLEST", 0):
+        attached = sent(values)
+    for value, received in zip(values * 2, sent(values) + attached, strict=True):
         assert (type(received), received.dtype, received.shape) == (np.ndarray, value.dtype, value.shape)
         assert repr(received.tolist()) == repr(value.tolist())
         assert received.flags.writeable
@@ -95,6 +103,22 @@ def test_scalars_keep_their_type(scalar: Any) -> None:
 def test_each_of_several_arrays_keeps_its_place() -> None:
     value = [{"b": np.arange(2), "a": (np.ones(1), b"x")}, {np.int8(1): np.int8(2)}, np.zeros(0)]
     assert repr(sent(value)) == repr(value)
+
+
+@pytest.mark.parametrize("codec", [EXACT, PICKLED], ids=lambda codec: codec.name)
+def test_attachments_keep_their_places_when_lists_are_joined(codec: call_values.Encoding) -> None:
+    first, second, third = (np.arange(2**11 + extra) * extra for extra in (1, 2, 3))
+    values = [{"b": first, "a": (np.ones(1), second)}, "\0", {2: third, 1: first}]
+    encoded = attachments.joined([codec.encode([value]) for value in values])
+    assert len(encoded.text) < 2_000
+    np.testing.assert_equal(decoded(encoded, codec), values)
+
+
+@pytest.mark.parametrize("size", [9, -1, "8", None])
+def test_refuses_a_reference_to_a_missing_attachment(size: Any) -> None:
+    text = json.dumps([{"__type__": attachments.MARKER, "__value__": size}])
+    with pytest.raises(ValueError, match="is missing"):
+        decoded(attachments.Encoded(text, (bytes(8),)))
 
 
 class Point(NamedTuple):

@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+import numpy as np
 import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, Retry
@@ -16,6 +17,7 @@ from kombu.utils import json
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.headers import CALL_ENCODING
 from clusterkit.runtime.core.builtin import call_values, calls
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
@@ -24,7 +26,7 @@ from tasks.compute import fibonacci, tile_pixels
 
 def run(*args: Any, **options: Any) -> dict[str, Any]:
     """Return the outcome that a worker publishes."""
-    return json.loads(calls._encoded(calls._run(*args, **options)))
+    return json.loads(calls._encoded(calls._run(*args, **options)).text)
 
 
 def test_functions_and_tasks_are_named_by_module_and_name() -> None:
@@ -116,6 +118,7 @@ def test_an_unserializable_value_fails_only_its_own_call() -> None:
     outcome = run(app, "builtins:getattr", [["", "upper"], [1, "real"]], stop=False)
     assert outcome["values"] == [None, 1]
     assert "not JSON-serializable" in outcome["errors"]["0"]["exc_message"][0]
+    assert "convert a set with list()" in outcome["errors"]["0"]["exc_message"][0]
 
 
 def test_an_oversized_value_fails_only_its_own_call() -> None:
@@ -205,7 +208,7 @@ def test_a_worker_reads_the_values_that_were_sent() -> None:
         datetime(2026, 2, 28, 1, 2, 3, tzinfo=UTC),
         {"a": [1, (2, 3)], 5: UUID(int=7)},
     ]
-    [(text, count)] = calls.chunks(values)
+    [((text, _), count)] = calls.chunks(values)
     message = json.loads(json.dumps([["m:f", text], {}, {}]))
     assert count == len(values)
     assert call_values.parse(message[0][1]) == values
@@ -221,7 +224,7 @@ class FakeStore:
     def claim(self, *_: Any) -> bool:
         return self.claimed
 
-    def publish_result(self, request: Any, result: str, channel: str) -> None:
+    def publish_result(self, request: Any, result: str, channel: str, beside: Any) -> None:
         self.published.append(json.loads(result))
 
 
@@ -245,6 +248,13 @@ def test_reports_an_outcome_for_calls_that_do_not_run(
     assert words in store.published[0]["error"]["exc_message"][0]
 
 
+@pytest.mark.parametrize("value", [(1, 2), np.zeros(2**11)], ids=["tuple", "attachment"])
+def test_a_worker_that_gets_a_redelivery_can_decode_the_stored_result(value: Any) -> None:
+    store = FakeStore(claimed=True)
+    calls._publish(store, {CALL_ENCODING: "exact"}, calls.to_json([value]), "channel")
+    assert len(store.published) == 1
+
+
 @pytest.mark.parametrize("items", [[object()], [1, {2}], [(1, 2), (1, object())], [[1, {frozenset(): 3}]]])
 def test_refuses_unserializable_arguments(items: list[Any]) -> None:
     with pytest.raises(BadInputError, match="JSON"):
@@ -255,14 +265,14 @@ def test_refuses_unserializable_arguments(items: list[Any]) -> None:
 
 def test_splits_calls_that_exceed_one_message() -> None:
     items = ["x" * 1_000] * 3_000 + ["y" * 2 * calls.CHUNK_SIZE, "z"]
-    found = list(calls.chunks(items))
+    found = [(encoded.text, count) for encoded, count in calls.chunks(items)]
     assert [item for text, _ in found for item in json.loads(text)] == items
     assert [count for text, count in found if len(text) > calls.CHUNK_SIZE] == [1]
     assert len(found) < 15
 
 
 def test_refuses_a_call_that_exceeds_the_message_limit() -> None:
-    with pytest.raises(BadInputError, match=r"15\.0 MiB of JSON; the limit is 15"):
+    with pytest.raises(BadInputError, match=r"15\.0 MiB; the limit is 15"):
         list(calls.chunks(["x" * calls.CALL_SIZE]))
     with pytest.raises(BadInputError, match="MiB"):
         calls.check_size(calls.to_json(['"' * (calls.CALL_SIZE // 2)]))

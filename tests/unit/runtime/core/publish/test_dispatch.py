@@ -9,21 +9,23 @@ import os
 import resource
 import threading
 import time
-import zlib
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future, wait
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import redis.exceptions
 from celery import Celery
 from celery.backends.base import Backend
+from kombu import compression, serialization
 
 from clusterkit.runtime.configuration import configure, protect
-from clusterkit.runtime.core.builtin import call_values
-from clusterkit.runtime.core.publish.dispatch import Chunk, Dispatcher
+from clusterkit.runtime.core.builtin import attachments, call_values, calls
+from clusterkit.runtime.core.publish.chunks import Chunk
+from clusterkit.runtime.core.publish.dispatch import Dispatcher
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
 from clusterkit.runtime.executor import CallFuture, _Submitted, _Work
 
@@ -61,15 +63,15 @@ def dispatcher(monkeypatch: pytest.MonkeyPatch) -> Dispatcher:
 Settled = list[tuple[list[Any], dict[int, BaseException]]]
 
 
-def chunk(calls: list[Any], settled: Settled) -> Chunk:
+def chunk(items: list[Any], settled: Settled) -> Chunk:
     return Chunk(
-        "m:f", json.dumps(calls), len(calls), lambda values, errors: settled.append((values, errors))
+        "m:f", calls.to_json(items), len(items), lambda values, errors: settled.append((values, errors))
     )
 
 
 def single_call() -> Chunk:
     batch = _Submitted("m:f")
-    batch.waiting.append(("[1]", CallFuture()))
+    batch.waiting.append((calls.to_json([[1]]), CallFuture()))
     taken = batch.take(1)
     assert taken
     return taken
@@ -185,7 +187,7 @@ def test_call_is_not_sent_while_it_is_being_cancelled(
 ) -> None:
     call, cancel = single_call(), Future.cancel
     dispatcher._pipeline = pipeline = Mock()
-    dispatcher._makers["m:f", ""] = Mock()
+    dispatcher._makers["m:f", "", "json"] = Mock()
 
     def interrupted(future: Future[Any]) -> bool:
         monkeypatch.setattr(Future, "cancel", cancel)
@@ -290,15 +292,61 @@ def test_a_caller_that_sent_json_unpickles_no_result(dispatcher: Dispatcher) -> 
     assert (values, type(errors[0])) == (pickled, OSError)
 
 
-@pytest.mark.parametrize("compression", [None, "gzip"])
-def test_a_long_text_arrives_unchanged(dispatcher: Dispatcher, compression: str | None) -> None:
+ARRAY = np.arange(2**12)
+
+
+def sent_body(dispatcher: Dispatcher) -> bytes:
     dispatcher._pipeline = pipeline = Mock()
-    dispatcher._options["compression"] = compression
-    long = chunk([['a "text" \\ \n \x7f \u20ac' * 10_000]], [])
-    dispatcher._dispatch(long)
-    message = pipeline.send.call_args.args[0]
-    assert json.loads(zlib.decompress(message.body) if compression else message.body)[0][1] == long.calls
-    assert (message.notice[2][0][1] == long.calls) == bool(compression), "the encoder skips the text"
+    dispatcher._dispatch(chunk([[ARRAY]], []))
+    return pipeline.send.call_args.args[0].body
+
+
+def argument_of(args: list[Any]) -> Any:
+    return call_values.parse(args[1], attachments.Reader(args[-1]))[0][0]
+
+
+@pytest.mark.parametrize("method", [None, "gzip"])
+def test_a_large_array_is_sent_as_raw_bytes(dispatcher: Dispatcher, method: str | None) -> None:
+    dispatcher._options["compression"] = method
+    body = compression.decompress(sent_body(dispatcher), method) if method else sent_body(dispatcher)
+    assert body.endswith(ARRAY.tobytes())
+    args, _, _ = serialization.loads(body, attachments.CONTENT_TYPE, "binary")
+    assert np.array_equal(argument_of(args), ARRAY)
+
+
+def test_the_apps_own_json_serializer_gets_the_attachments(
+    dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(serialization.registry._decoders, "application/json", json.loads)
+    assert np.array_equal(argument_of(json.loads(sent_body(dispatcher))[0]), ARRAY)
+
+
+def stored_with_attachment(dispatcher: Dispatcher, task_id: str) -> dict[bytes, bytes]:
+    """Announce a result that has `ARRAY`, and return what the worker has stored beside it."""
+    worker, fields = Mock(), {"errors": {}, "seconds": 0.1, "by": "node/1"}
+    calls._publish(worker, {}, calls._encoded({"values": calls.to_json([ARRAY]), **fields}), "channel")
+    _, text, _, beside = worker.publish_result.call_args.args
+    dispatcher._take(f'{{"status": "SUCCESS", "task_id": "{task_id}", "result": {text}}}'.encode())
+    return {dispatcher._backend.get_key_for_task(name): value for name, value in beside.items()}
+
+
+def test_attachments_are_fetched_after_an_outage_and_then_deleted(dispatcher: Dispatcher) -> None:
+    settled, store = in_scopes(dispatcher, whole="", expired=""), dispatcher._backend
+    whole, expired, unwanted = (stored_with_attachment(dispatcher, name) for name in (*settled, "cancelled"))
+    store.mget = Mock(side_effect=[redis.exceptions.ConnectionError, [*whole.values(), None]])
+    dispatcher._listener = subscription()
+    with pytest.raises(redis.exceptions.ConnectionError):
+        dispatcher._fetch()
+    dispatcher._delete_received()
+    dispatcher._fetch()
+    dispatcher._delete_received()
+    store.mget.assert_called_with([*whole, *expired])
+    np.testing.assert_equal(settled["whole"], [([ARRAY], {})])
+    assert "no longer has" in str(settled["expired"][0][1][0])
+    assert store.deleted == [
+        {*unwanted, b"celery-task-meta-cancelled"},
+        {*whole, *expired, b"celery-task-meta-whole", b"celery-task-meta-expired"},
+    ]
 
 
 def test_a_long_text_that_exceeds_the_limit_is_not_sent(dispatcher: Dispatcher) -> None:

@@ -1,0 +1,115 @@
+"""Carries large arrays and pickles as raw bytes after the JSON that describes them.
+
+In Base64 they would be a third larger in the broker and the result store, and each process on their way would
+encode or parse them. The JSON has only the size of each *attachment*, and the attachments follow in the same
+order, so lists can be joined without renumbering.
+
+A message with attachments has its own content type, and is decoded into JSON's types and one `bytes`.
+"""
+
+from __future__ import annotations
+
+import binascii
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from kombu import serialization
+from kombu.utils.encoding import ensure_bytes
+
+from clusterkit.runtime.compat import internals
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+#: The serializer of a message whose last positional argument is `bytes`, and its content type.
+SERIALIZER: Final = "clusterkit-call"
+CONTENT_TYPE: Final = "application/x-clusterkit-call"
+#: The `__type__` of the envelope that stands for an attachment.
+MARKER: Final = "clusterkit.attachment"
+#: Bytes from which a value is attached. Below that, Base64 costs less than another request to the store.
+SMALLEST: Final = 2**14
+#: Ends the JSON, which cannot contain it.
+_END: Final = b"\0"
+
+
+class Encoded(NamedTuple):
+    """A JSON ``text``, and the attachments to which it refers."""
+
+    text: str = ""
+    attached: tuple[bytes, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The bytes of the text, which is ASCII, and of the attachments."""
+        return len(self.text) + sum(map(len, self.attached)) if self.attached else len(self.text)
+
+
+NOTHING: Final = Encoded()
+
+
+def joined(lists: Sequence[Encoded]) -> Encoded:
+    """Concatenate encoded ``lists``, none of which is empty."""
+    if len(lists) == 1:
+        return lists[0]
+    items = ",".join([encoded.text[1:-1] for encoded in lists])
+    return Encoded(f"[{items}]", tuple(chain.from_iterable([encoded.attached for encoded in lists])))
+
+
+def in_base64(data: bytes) -> str:
+    """Return ``data`` as the JSON value that needs no attachment."""
+    return binascii.b2a_base64(data, newline=False).decode()
+
+
+class Reader:
+    """Hands out the concatenated attachments in ``data``, which may be in Base64, one after another."""
+
+    def __init__(self, data: bytes | memoryview | str = b"") -> None:
+        self._rest = memoryview(binascii.a2b_base64(data) if isinstance(data, str) else data)
+
+    def read(self, size: object) -> memoryview:
+        """Return the next ``size`` bytes, or raise `ValueError` if there are fewer."""
+        if type(size) is not int or not 0 <= size <= len(self._rest):
+            raise ValueError(f"an attachment of {size!r} bytes is missing; {len(self._rest)} bytes are left")
+        data, self._rest = self._rest[:size], self._rest[size:]
+        return data
+
+
+def packed(text: str | bytes, attached: Sequence[bytes]) -> bytes:
+    """Return a JSON ``text`` and its attachments as one value."""
+    return b"".join((ensure_bytes(text), _END, *attached))
+
+
+def unpacked(value: bytes) -> tuple[bytes, memoryview]:
+    """Reverse `packed`: return the JSON, and the concatenated attachments."""
+    end = value.index(_END)
+    return value[:end], memoryview(value)[end + 1 :]
+
+
+def as_argument(attached: Sequence[bytes]) -> tuple[str, tuple[bytes | str, ...]]:
+    """Return the serializer for a message with ``attached``, and the arguments to append for a `Reader`."""
+    if not attached:
+        return "json", ()
+    data = b"".join(attached)
+    # The app's own JSON serializer may sign or encrypt, so it must get the whole message.
+    return ("json", (in_base64(data),)) if internals.is_json_decoder_replaced() else (SERIALIZER, (data,))
+
+
+def register() -> None:
+    """Register `SERIALIZER` with kombu."""
+    serialization.register(SERIALIZER, _dumps, _loads, CONTENT_TYPE, "binary")
+
+
+def _dumps(body: Any) -> bytes:
+    attached = []
+    if not isinstance(body, dict) and body[0] and type(body[0][-1]) is bytes:  # a dict is protocol 1
+        (*args, data), kwargs, embed = body
+        body, attached = (args, kwargs, embed), [data]
+    return packed(serialization.dumps(body, "json")[2], attached)
+
+
+def _loads(value: bytes) -> Any:
+    text, data = unpacked(bytes(value))
+    body = serialization.loads(text, "application/json", "utf-8")
+    if data:
+        body[0].append(bytes(data))
+    return body
