@@ -160,12 +160,6 @@ def check(app: Celery, function: str) -> None:
     """
     module, _, name = function.partition(":")
     # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
-    if module not in allowed(app):
-        raise NotCallableError(
-            f"workers do not call {function}: remote calls to its module are not allowed. To let every"
-            f" producer call the module's public functions, add {module!r} to app.conf.{SETTING}"
-            " and deploy the app"
-        )
     if name.startswith("_"):
         raise NotCallableError(
             f"workers do not call {function}: a name that starts with an underscore is private."
@@ -175,6 +169,15 @@ def check(app: Celery, function: str) -> None:
         raise NotCallableError(
             f"workers do not call {function}: only functions at the top level of a module can be called."
             " Move the function out of its enclosing class or function, and deploy the app"
+        )
+    if module not in allowed(app):
+        may_pickle = call_values.allows_pickle(app)
+        advice = "install cloudpickle, and pass the function itself" if may_pickle else pickle_advice(app)
+        raise NotCallableError(
+            f"workers do not call {function}: remote calls to its module are not allowed. If the module is"
+            f" your own, add {module!r} to app.conf.{SETTING} and deploy the app. Every producer can then"
+            " call all its public functions, so call a library from a function of your own."
+            f" To send any function, {advice}"
         )
 
 

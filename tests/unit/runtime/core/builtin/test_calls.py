@@ -112,6 +112,14 @@ def test_nothing_is_called_until_the_app_opts_in_a_module() -> None:
         calls.resolve(app, "subprocess:Popen.kill")
 
 
+def test_advises_listing_a_module_only_where_that_is_the_remedy() -> None:
+    app = configure(Celery("unit", set_as_current=False))
+    with pytest.raises(NotCallableError, match="call a library from a function of your own"):
+        calls.check(app, "numpy:sum")
+    with pytest.raises(NotCallableError, match="only functions at the top level"):
+        calls.check(app, "numpy:ndarray.sum")
+
+
 def test_an_unserializable_value_fails_only_its_own_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
