@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
 
 app = Celery("computeapp", set_as_current=False)
 app.conf.clusterkit_callables = [__name__]
@@ -30,6 +31,17 @@ def echo(value: Any) -> Any:
 
 def pair(first: Any, second: Any) -> tuple[Any, Any]:
     return first, second
+
+
+def dies_once(value: Any, marker: str) -> Any:
+    if not Path(marker).exists():
+        Path(marker).touch()
+        os._exit(1)
+    return value
+
+
+def times_out(_: Any) -> None:
+    raise SoftTimeLimitExceeded
 
 
 def zeros(count: int) -> Any:

@@ -25,6 +25,7 @@ import numpy as np
 import psutil
 import pytest
 from celery import Celery, chord
+from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.ops.config import plain_celery
 from clusterkit.ops.inventory.model import Producer
@@ -315,6 +316,16 @@ def test_large_arrays_arrive_as_they_were_sent(
         np.testing.assert_equal([future.result(WAIT_TIMEOUT) for future in futures], arrays)
         pairs = executor.map(functools.partial(computeapp.pair, arrays[-1]), arrays, timeout=WAIT_TIMEOUT)
         np.testing.assert_equal(list(pairs), [(arrays[-1], array) for array in arrays])
+
+
+def test_a_message_with_a_large_array_is_redelivered_and_fails_like_any_other(
+    executor: ClusterExecutor, tmp_path: Path
+) -> None:
+    array = np.arange(2**15)
+    future = executor.submit(computeapp.dies_once, array, str(tmp_path / "died"))
+    assert np.array_equal(future.result(WAIT_TIMEOUT), array)
+    with pytest.raises(SoftTimeLimitExceeded):
+        executor.submit(computeapp.times_out, array).result(WAIT_TIMEOUT)
 
 
 @pytest.mark.gate
