@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import re
 import traceback
 from typing import TYPE_CHECKING, Final
@@ -15,6 +17,27 @@ _LIBRARY: Final = re.compile(r"^<|/(celery|clusterkit/runtime|kombu|redis)/")
 #: The code that only passes an import on.
 _MACHINERY: Final = re.compile(rf"{_LIBRARY.pattern}|/(django|importlib)/")
 _LINE: Final = re.compile(rf"\n[ \t]*{_MARK}(.*)")
+
+
+@contextlib.contextmanager
+def without_repeats() -> Iterator[None]:
+    """Log the errors of Celery's signal receivers only if the block succeeds.
+
+    Otherwise Celery raises the first again, and the others follow from it.
+    """
+    logger, held = logging.getLogger("celery.utils.dispatch.signal"), list[logging.LogRecord]()
+
+    def hold(record: logging.LogRecord) -> bool:
+        held.append(record)
+        return False
+
+    logger.addFilter(hold)
+    try:
+        yield
+    finally:
+        logger.removeFilter(hold)
+    for record in held:
+        logger.handle(record)
 
 
 def shortened(

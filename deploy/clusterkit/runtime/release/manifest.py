@@ -163,7 +163,8 @@ def _import_modules(app: Celery) -> None:
     unsent = captured(app) if isinstance(app.amqp, CapturableAMQP) else contextlib.nullcontext()
     with apps.broker_in_memory(app), unsent, without_retries() as store_errors:
         try:
-            app.loader.import_default_modules()
+            with import_error.without_repeats():
+                app.loader.import_default_modules()
             app.finalize()  # whose receivers may send tasks too
         except (Exception, SystemExit) as error:
             if not store_errors:
