@@ -18,6 +18,7 @@ _STATUS: Final = {
     ".certificates.ca": "days_left expires",
     ".certificates.hosts[]": "days_left expires host",
     ".drained[]": "host",
+    ".findings[]": "id severity subject",
     ".nodes[]": "concurrency name pool problem queues running",
     ".queues[]": "consumers name ready unacknowledged",
     ".services[]": "host name state",
