@@ -355,6 +355,7 @@ def test_secrets_are_not_in_command_lines_or_readable_files(cluster: LocalCluste
     ]
 
 
+@pytest.mark.release
 def test_down_keeps_messages_and_results_for_the_next_up(cluster: LocalCluster) -> None:
     sent = cluster.run_client("submit.py", "tasks.probes.echo", '["kept"]', "--countdown", "20")
     assert sent.returncode == 0, sent.stderr

@@ -44,7 +44,7 @@ from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import periodic_runs, rejections, settled, task_context
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
-from clusterkit.runtime.worker import reconciler
+from clusterkit.runtime.worker import long_revokes, reconciler
 from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.settle.republish import DeliveredTooOftenError
 
@@ -525,6 +525,7 @@ def main(app: Celery, node: str, settings: str) -> None:
     stop = threading.Event()
     threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
     threading.Thread(target=lambda: reconciler.run(app.backend, stop), daemon=True).start()
+    threading.Thread(target=long_revokes.run, args=(app, stop), daemon=True).start()
     Consumer(app, Notifier(app, node), stop).run()
     announcer.finish()
     os._exit(0)  # threads may be blocked on an unreachable store or broker

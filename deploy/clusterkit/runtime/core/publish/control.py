@@ -24,13 +24,7 @@ from kombu.utils.imports import symbol_by_name
 from clusterkit.runtime.compat.amqp.publishing import durable
 from clusterkit.runtime.compat.monitoring import inspector
 from clusterkit.runtime.contract import inspection, size_limits
-from clusterkit.runtime.contract.queues import (
-    COMMANDS_EXCHANGE,
-    DELAY_LEVELS,
-    DELAY_PREFIX,
-    EXCHANGE,
-    REVOKES,
-)
+from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, EXCHANGE, REVOKES
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.backend import store_of
@@ -49,8 +43,6 @@ _EXPIRES = 86_400
 _REPLICA_EXPIRES = 120
 #: Roles that may send any control command. Other roles revoke through the task exchange.
 _ADMIN_ROLES = {"operator", "flower"}
-#: Delay queues below this level hold a task for at most 6 days, and a revoke is stored for longer than that.
-_LONG_DELAY_LEVEL = 19
 #: Task ids per revoke command. A worker needs about 10 ms for that many, and runs tasks between commands.
 _REVOKE_BATCH = 5_000
 #: The room for each task id in a command. A UUID needs 40 bytes.
@@ -174,11 +166,11 @@ class Control(celery.app.control.Control):
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
         """
-        ids, delay = [str(given_id) for given_id in maybe_list(task_id) or ()], self._longest_delay()
+        ids = [str(given_id) for given_id in maybe_list(task_id) or ()]
         reply, size = None, min(_REVOKE_BATCH, size_limits.largest(self.app) // _BYTES_PER_ID)
         for start in range(0, max(len(ids), 1), size):
             batch = ids[start : start + size]
-            stored = self._store_revokes(batch, delay)
+            stored = self._store_revokes(batch)
             how = {"terminate": terminate, "signal": signal, revokes.ALREADY_STORED: stored}
             # Workers handle commands in order, so a reply to the last batch covers all of them.
             is_last = start + size >= len(ids)
@@ -199,35 +191,19 @@ class Control(celery.app.control.Control):
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
         """
-        stored = self._store_revokes(revokes.stamps(headers), self._longest_delay())
+        stored = self._store_revokes(revokes.stamps(headers))
         how = {"terminate": terminate, "signal": signal, revokes.ALREADY_STORED: stored}
         return self._send_revoke(
             "revoke_by_stamped_headers", {"headers": headers, **how}, destination, options
         )
 
-    def _store_revokes(self, names: list[str], longest_delay: int) -> bool:
+    def _store_revokes(self, names: list[str]) -> bool:
         """Record revokes in the result store. Return False if the app is not connected to a cluster."""
         backend = store_of(self.app)
         if backend is None:
             return False
-        backend.record_revokes(names, longest_delay)
+        backend.record_revokes(names)
         return True
-
-    def _longest_delay(self) -> int:
-        """Return the most seconds that a task with a distant ETA may still have to wait in the broker.
-
-        A revoke must be stored at least that long. Delays under about 6 days count as 0, because every revoke
-        is stored for longer anyway.
-        """
-        if store_of(self.app) is None:
-            return 0
-        with self._live_connection() as connection:
-            connection.connect()  # a pooled connection may have been closed by an error
-            with connection.channel() as channel:
-                for level in reversed(range(_LONG_DELAY_LEVEL, DELAY_LEVELS)):
-                    if channel.queue_declare(f"{DELAY_PREFIX}{level}", passive=True).message_count:
-                        return int(2 ** (level + 1))
-        return 0
 
     def _send_revoke(
         self,

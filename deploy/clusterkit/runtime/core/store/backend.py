@@ -349,10 +349,8 @@ class Backend(EncodingBackend):
                 if "result" in meta:
                     yield meta
 
-    def record_revokes(self, names: list[str], seconds: int = 0) -> None:
+    def record_revokes(self, names: list[str]) -> None:
         """Mark tasks as revoked in the result store. ``names`` are task ids or ``header=stamp`` strings.
-
-        The marks expire after 12 days. ``seconds`` extends that time, for tasks that are delayed for longer.
 
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
@@ -360,7 +358,7 @@ class Backend(EncodingBackend):
         """
         try:
             for start in range(0, len(names), revokes.BATCH):
-                entries = revokes.entries(names[start : start + revokes.BATCH], seconds)
+                entries = revokes.entries(names[start : start + revokes.BATCH])
                 with failing_if_full("revoke tasks"):
                     self.ensure(self.replicated, (partial(revokes.add, entries),))
         except redis.exceptions.NoPermissionError as error:

@@ -31,6 +31,7 @@ BATCH: Final = 1_000
 RUNS, ABORT = "runs:", "abort:"
 #: Prefix for an entry that is kept longer. Its score is that much later.
 _LONG: Final = "long:"
+_MARKS: Final = tuple(prefix.encode() for prefix in (RUNS, ABORT, _LONG))
 
 
 def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:
@@ -48,15 +49,20 @@ def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
     return list(headers) if isinstance(headers, list) else names_of("", headers)[1:]
 
 
-def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
-    """Return the Redis sorted set entries (member -> Unix time) that mark ``names`` as revoked.
+def entries(names: Iterable[str]) -> dict[str, float]:
+    """Return the sorted set entries (member -> Unix time) that revoke ``names``: task ids or stamps."""
+    return dict.fromkeys(names, time.time())
 
-    ``names`` are task ids or ``header=stamp`` strings. An entry is kept for 12 days after its time. If
-    ``seconds`` is not 0, each name gets a second entry, which expires that much later.
-    """
-    now = time.time()
-    scores = dict.fromkeys(names, now)
-    return scores | {_LONG + name: now + seconds for name in scores if seconds}
+
+def extend(store: Any, seconds: int) -> None:
+    """Give each revoke a second entry, which expires ``seconds`` later."""
+    cursor = None
+    while cursor != 0:
+        cursor, members = store.zscan(KEY, cursor or 0, count=BATCH)
+        if later := {
+            _LONG.encode() + name: at + seconds for name, at in members if not name.startswith(_MARKS)
+        }:
+            store.zadd(KEY, later, gt=True)
 
 
 def add(scores: dict[str, float], store: Any) -> None:
@@ -100,8 +106,7 @@ def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:
 def between(store: Any, since: float, until: float) -> list[tuple[str, float]]:
     """Return the ids and stamps that were revoked between two Unix times, each with its time."""
     entries = store.zrange(KEY, since, until, byscore=True, withscores=True)
-    members = ((member.decode(errors="replace"), at) for member, at in entries)
-    return [(member, at) for member, at in members if not member.startswith((RUNS, ABORT, _LONG))]
+    return [(name.decode(errors="replace"), at) for name, at in entries if not name.startswith(_MARKS)]
 
 
 def has(store: Any, wanted: list[str]) -> bool:

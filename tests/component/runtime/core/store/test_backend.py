@@ -543,8 +543,9 @@ def test_abort_needs_the_revoke_permission(store: Store) -> None:
 def test_revokes_are_kept_until_they_expire(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     revoker, worker = store.app("revoker").backend, store.app("worker").backend.client
     ids = [f"task-{number}" for number in range(2_500)]
+    revoker.record_revokes(["delayed"])
+    revokes.extend(worker, 3_600)
     revoker.record_revokes(ids)
-    revoker.record_revokes(["delayed"], 3_600)
     monkeypatch.setattr(revokes, "KEPT", 0)
     revokes.forget(worker)
     assert revokes.has(worker, ["another", "delayed"])
