@@ -7,6 +7,9 @@ lose them in a crash, and a service that wrote to its file itself would prevent 
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import os
 import time
 from typing import Any, Final
 
@@ -15,19 +18,17 @@ from supervisor.options import ServerOptions
 
 #: Seconds.
 _PAUSE: Final = 0.005
-#: After a read of this many bytes there are no pauses for `_FLOOD_SECONDS`: a pipe holds 64 KiB (pipe(7)),
-#: and a full one blocks its service.
-_NEARLY_FULL, _FLOOD_SECONDS = 48 * 1_024, 1.0
+#: Bytes. A pipe holds 64 KiB, and an unprivileged process can enlarge it to this size (pipe(7)).
+_LARGE_PIPE: Final = 2**20
 
 
 class _Poller(poller.Poller):
-    has_read = False
-    flooded_until = 0.0
+    has_read = is_flooded = False
 
     def poll(self, timeout: float) -> Any:
-        if self.has_read and time.monotonic() > self.flooded_until:
+        if self.has_read and not self.is_flooded:
             time.sleep(_PAUSE)
-        self.has_read = False
+        self.has_read = self.is_flooded = False
         return super().poll(timeout)
 
 
@@ -39,11 +40,18 @@ class PacedOptions(ServerOptions):
         self.poller = _Poller(self)
 
     def readfd(self, fd: int) -> bytes:
-        """Return the output that waits in a service's pipe."""
-        data: bytes = super().readfd(fd)
+        """Return all output in a service's pipe. supervisord reads only once after a service's exit."""
+        try:
+            capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            data = os.read(fd, capacity)
+        except OSError:
+            return b""
         self.poller.has_read = True
-        if len(data) >= _NEARLY_FULL:
-            self.poller.flooded_until = time.monotonic() + _FLOOD_SECONDS
+        if len(data) >= capacity // 2:  # a full pipe blocks its service
+            self.poller.is_flooded = True
+            # Only for a busy service, because the memory of a user's pipes is limited.
+            with contextlib.suppress(OSError):
+                fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _LARGE_PIPE)
         return data
 
 
