@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -18,9 +19,23 @@ if TYPE_CHECKING:
 #: Removes what JSON changes on the way to the worker: tuples become lists, and numeric keys become strings.
 _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
 #: How Celery ends a text that it has cut: perhaps within a string, then with dots and the open brackets.
-_CUT: Final = re.compile(r"(?:\.\.\.'*[\])}]*, )?\.\.\.[\])}',]*[\])}]")
+_CUT: Final = re.compile(r"(?:\.\.\.'*[\])}]*, )?\.\.\.[\])}',]*[\])}]\Z")
 #: Celery cuts a string after a word, so its text can be this many characters below the limit.
 _LONGEST_WORD: Final = 64
+
+
+class _Omitted(str):
+    """Celery's text for a container at the fourth level."""
+
+    __slots__ = ()
+    __repr__ = str.__str__
+
+
+_OMITTED: Final[dict[type, str]] = {
+    list: _Omitted("[...]"),
+    tuple: _Omitted("(...)"),
+    dict: _Omitted("{...}"),
+}
 
 
 def text(app: Celery, request: Any, field: str) -> str | None:
@@ -43,15 +58,17 @@ def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> st
     is_whole = len(shown) < limit and "..." not in shown and "<Unrepresentable" not in shown
     if is_whole and repr(value).translate(_PUNCTUATION) == wanted:
         return None
-    cut = shown.find("...")
-    if cut >= max(limit - _LONGEST_WORD, _LONGEST_WORD) and _CUT.fullmatch(shown, cut):
+    cut = _CUT.search(shown, max(limit - _LONGEST_WORD, _LONGEST_WORD))
+    if cut or "..." in shown:
         start = ""
         with contextlib.suppress(Exception):  # the app's own `__repr__`
             for piece in _pieces(value, limit):
                 if len(start := start + piece) > limit + _LONGEST_WORD:
                     break
-        before = shown[:cut].removesuffix(", ")  # Celery also writes that between a key and the dots
-        if start.translate(_PUNCTUATION).startswith(before.translate(_PUNCTUATION)):
+        start = start.translate(_PUNCTUATION)
+        # Celery also writes ", " between a key and the dots.
+        before = cut and shown[: cut.start()].removesuffix(", ").translate(_PUNCTUATION)
+        if start.startswith(before) if before else start == wanted:
             return None
     from celery.utils.saferepr import saferepr  # noqa: PLC0415 - every command imports this module
 
@@ -60,7 +77,7 @@ def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> st
 
 
 def _pieces(value: Any, limit: int, levels: int = 2) -> Iterator[str]:
-    """Yield the start of the `repr` of ``value``, without some of `_PUNCTUATION`."""
+    """Yield the start of Celery's text for ``value``, without some of `_PUNCTUATION`."""
     if levels and type(value) in {list, tuple}:
         for position, item in enumerate(value):
             yield " " if position else ""
@@ -70,7 +87,11 @@ def _pieces(value: Any, limit: int, levels: int = 2) -> Iterator[str]:
             yield f"{' ' if position else '{'}{key!r}: "
             yield from _pieces(item, limit, levels - 1)
         yield "}"
-    elif type(value) in {str, list, tuple}:
+    elif type(value) is dict:
+        yield repr({key: _OMITTED.get(type(item), item) for key, item in islice(value.items(), limit)})
+    elif type(value) in {list, tuple}:
+        yield repr([_OMITTED.get(type(item), item) for item in value[:limit]])
+    elif type(value) is str:
         yield repr(value[:limit])
     else:
-        yield repr(value) if type(value) in {dict, int, float, bool, type(None)} else "?"
+        yield repr(value) if type(value) in {int, float, bool, type(None)} else "?"

@@ -19,7 +19,7 @@ import functools
 import os
 import re
 from contextvars import ContextVar
-from itertools import chain, compress, islice
+from itertools import chain, compress, islice, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from uuid import UUID
@@ -52,6 +52,8 @@ _MAX_URLS, _MAX_SHOWN = 100, 500
 _DEEP: Final = 4
 #: Searching fewer values than this again is cheaper than remembering the result.
 _WORTH_REMEMBERING: Final = 32
+#: Up to this many sensitive keys are looked up in each dict. For more, each dict's keys are read.
+_FEW_KEYS: Final = 4
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _SEQUENCE: Final = (list, tuple)
 _NESTED: Final = (dict, list, tuple)
@@ -137,7 +139,9 @@ def masked(text: str, known: Iterable[str] = NO_SECRETS, *, first: int = 0, last
     spans = _names.spans(text) if may_name else []
     for group in (known, _variables):
         if group:
-            spans += (group if isinstance(group, Secrets) else _Given(group)).spans(text, cuts)
+            values = group if isinstance(group, Secrets) else _Given(group)
+            # The fragment of a shorter secret ends within the margin.
+            spans += values.spans(text, cuts if cuts and values.longest > _MARGIN else ())
     if not spans:
         return text[start:end]
     parts: list[str] = []
@@ -189,19 +193,28 @@ def _search(headers: Any, body: Any) -> tuple[list[str], int]:
     if task in MAPS:
         found += _split_map(headers, kwargs)[1]
     searched = 0
+    above: list[Any] = []  # the sequences at the previous depth
     for values, dicts, sequences in _levels([*args, kwargs] if isinstance(kwargs, dict) and kwargs else args):
         searched += len(values)
         for value in values[:_MAX_URLS]:
             if type(value) is str and "://" in value[:_MARGIN]:
                 found += secret_patterns.passwords_in(value[:_LONGEST_VALUE])
         if dicts and (keys := _names.among(set().union(*dicts))):
-            is_secret = map(keys.__contains__, chain.from_iterable(map(dict.keys, dicts)))
-            found += compress(chain.from_iterable(map(dict.values, dicts)), is_secret)
-        if tables := [rows for rows in sequences if rows and isinstance(rows[0], _SEQUENCE)]:
+            found += _values_at(keys, dicts)
+        if sequences and (tables := [rows for rows in above if rows and isinstance(rows[0], _SEQUENCE)]):
             pairs = list(filter(previews.is_pair, chain.from_iterable(tables)))
             keys = _names.among({pair[0] for pair in pairs})
             found += [pair[1] for pair in pairs if pair[0] in keys]
+        above = sequences
     return _texts(found) if found else [], searched
+
+
+def _values_at(keys: set[object], dicts: list[Any]) -> Iterable[Any]:
+    """Return the values of ``keys`` in ``dicts``, perhaps with None for a missing one."""
+    if len(keys) <= _FEW_KEYS:
+        return chain.from_iterable(map(dict.get, dicts, repeat(key)) for key in keys)
+    is_secret = map(keys.__contains__, chain.from_iterable(map(dict.keys, dicts)))
+    return compress(chain.from_iterable(map(dict.values, dicts)), is_secret)
 
 
 def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
@@ -216,15 +229,22 @@ def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
         if kinds <= _SCALARS:
             yield values, (), ()
             return
-        nested = values if kinds == {dict} else [value for value in values if isinstance(value, _NESTED)]
+        nested = values
         if (depth := depth + 1) > _DEEP:
-            unseen = {id(value): value for value in nested if id(value) not in seen}
+            unseen = {id(value): value for value in _of(_NESTED, values, kinds) if id(value) not in seen}
             seen.update(unseen)
             nested = list(unseen.values())
-        sequences = [] if kinds == {dict} else [value for value in nested if not isinstance(value, dict)]
-        dicts = [value for value in nested if isinstance(value, dict)] if sequences else nested
+        dicts, sequences = _of(dict, nested, kinds), _of(_SEQUENCE, nested, kinds)
         yield values, dicts, sequences
         values = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(sequences)]
+
+
+def _of(base: type | tuple[type, ...], values: Any, kinds: set[type]) -> Any:
+    """Return the instances of ``base`` among ``values``, whose types are in ``kinds``."""
+    wanted = {kind for kind in kinds if issubclass(kind, base)}
+    if wanted == kinds:
+        return values
+    return list(compress(values, map(wanted.__contains__, map(type, values)))) if wanted else ()
 
 
 def _texts(found: list[Any]) -> list[str]:

@@ -28,6 +28,8 @@ _WORD: Final = re.compile(r"[\w.~-]+", re.ASCII)
 _LONGEST_ANCHOR: Final = 64
 #: The characters between the items of a list, or the words of a sentence.
 _SEPARATORS: Final = " \t\r\n'\","
+#: Translates those to a space, and any other character to an `x`. A search for a literal is the fastest.
+_SHAPE: Final = bytes(ord(" " if chr(code) in _SEPARATORS else "x") for code in range(256))
 _ESCAPE: Final = re.compile(r"(?:\\[nrt]|\\x\w\w|\\u\w{4}|%\w\w|\[[\d;]+m)\Z")
 _IN_NUMBER: Final = re.compile(r"[0-9A-Za-z][-._]")
 #: Beside a cut, this many characters of a secret are a fragment of it even if they are from its middle.
@@ -79,17 +81,27 @@ class Secrets(frozenset[str]):
         return "\0{}\0".format("\0".join(self._forms))
 
     @cached_property
-    def _items(self) -> re.Pattern[str] | None:
-        """The pattern of a text's items that are long enough for a secret. None if a secret spans items."""
+    def _lengths(self) -> set[int]:
+        return set(map(len, self._forms))
+
+    @property
+    def longest(self) -> int:
+        """The most characters that a secret, or a fragment of one, can have in a text."""
+        return max(self._lengths, default=0)
+
+    @cached_property
+    def _items(self) -> re.Pattern[bytes] | None:
+        """The `_SHAPE` of a text's items that are long enough for a secret. None if a secret spans items."""
         if any(map(self._joined.__contains__, _SEPARATORS)):
             return None
-        return re.compile(f"[^{_SEPARATORS}]{{{min(*map(len, self._forms), _LONGEST_ANCHOR)},}}")
+        return re.compile(b"x" * min(*self._lengths, _LONGEST_ANCHOR) + b"x*")
 
     @cached_property
     def _anchors(self) -> list[str]:
         """For each of `_forms`, a piece that is in every escaped form of it."""
         if self._joined.isascii() and self._joined.encode().translate(None, b"\0_.~-").isalnum():
-            return [part[-_LONGEST_ANCHOR:] for part in self._forms]
+            is_short = self.longest <= _LONGEST_ANCHOR
+            return self._forms if is_short else [part[-_LONGEST_ANCHOR:] for part in self._forms]
         return [max(_WORD.findall(part), key=len, default="")[-_LONGEST_ANCHOR:] for part in self._forms]
 
     def spans(self, text: str, cuts: Iterable[int] = ()) -> list[secret_patterns.Span]:
@@ -113,12 +125,13 @@ class Secrets(frozenset[str]):
     def _candidates(self, text: str, spans: list[secret_patterns.Span]) -> list[str]:
         """Add the items of ``text`` that are secrets to ``spans``. Return the forms that others may have."""
         if self._items:
-            others = set()
-            for item in self._items.finditer(text):
-                if item[0] in self._parts:
-                    spans.append((item.start(), item.end(), ""))
+            others, parts = set(), self._parts
+            shape = text.encode("ascii", "replace").translate(_SHAPE)
+            for start, end in map(re.Match.span, self._items.finditer(shape)):
+                if (item := text[start:end]) in parts:
+                    spans.append((start, end, ""))
                 else:
-                    others.add(item[0])
+                    others.add(item)
             if not others:
                 return []
             text = " ".join(others)

@@ -9,7 +9,7 @@ from clusterkit.runtime.util.plurals import counted
 
 #: What precedes a module's own path: the folder of installed packages, of Python, or of a release's app.
 _FOLDER: Final = re.compile(
-    r'(?<=  File ")(?:[^"\n]*/(?:(?:site|dist)-packages/|(?=clusterkit/runtime/))'
+    r'  File "(?:[^"\n]*/(?:(?:site|dist)-packages/|(?=clusterkit/runtime/))'
     r'|[^"\n]*/(?:lib/python3[\w.]*|releases/[^/"\n]+/app)/)'
 )
 #: Consecutive frames of these packages, each with its source lines. An exception group indents them.
@@ -24,4 +24,4 @@ def folded(traceback: str) -> str:
     def fold(frames: re.Match[str]) -> str:
         return f"{frames[1]}  ... {counted(frames[0].count('  File '), 'frame')} of Celery and clusterkit\n"
 
-    return _FRAMEWORK.sub(fold, _FOLDER.sub("", traceback))
+    return _FRAMEWORK.sub(fold, _FOLDER.sub('  File "', traceback))

@@ -8,10 +8,12 @@ from celery.utils import saferepr
 from clusterkit.runtime.contract import hidden_arguments
 
 
+@pytest.mark.parametrize(("count", "more"), [(100, {}), (100, {"tags": [1], "size": {}}), (3, {"tags": [1]})])
 def test_recognizes_records_wherever_celery_cut_them_without_repeating_its_work(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, count: int, more: dict[str, object]
 ) -> None:
-    calls = [("x" * shift, [{"id": number, "name": "pear"} for number in range(100)]) for shift in range(30)]
+    records = [{"id": number, "name": "pear", **more} for number in range(count)]
+    calls = [("x" * shift, records) for shift in range(60)]
     texts = [saferepr.saferepr(args, 1_024) for args in calls]
     for args, text in zip(calls, texts, strict=True):
         edited = text.replace("pear", "****")

@@ -96,6 +96,12 @@ def test_masks_an_assignment_in_any_text(text: str, expected: str) -> None:
     assert masking.masked(text) == masking.masked(expected) == expected
 
 
+@pytest.mark.parametrize("count", [1, 30])
+def test_finds_the_secrets_of_records_with_different_keys(count: int) -> None:
+    records = [{"id": number, f"token{number % count}": f"value{number}"} for number in range(60)]
+    assert masking.secrets(*message([{"id": 0}, *records])) == {f"value{number}" for number in range(60)}
+
+
 def test_the_list_of_keys_can_be_extended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(masking, "_names", secret_patterns.Names(secret_patterns.KEYS))
     assert masking.secrets(*message(tax_id="1", token="2")) == {"2"}
