@@ -40,6 +40,11 @@ def main() -> NoReturn:
     """Run the `clusterkit` command."""
     tune_collector()
     _check_runtime()
+    if sys.argv[1:2] == ["submit"]:
+        from clusterkit.ops.cli import submit
+
+        if options := submit.parse(sys.argv[2:]):
+            submit.run(**options)
     from clusterkit.entry import main as commands
 
     commands.main()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
@@ -60,7 +59,6 @@ from clusterkit.ops.cli.tasks import failed, queue, schedule, task
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.inventory.project_root import VAULT_FILE
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
@@ -593,26 +591,20 @@ def submit(
       clusterkit submit tasks.hello.add '[1, 2]'
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
-    from clusterkit.ops.common.progress import task_bar
-    from clusterkit.runtime import script
+    from clusterkit.ops.cli.submit import has_vault, run  # its `parse` has the same options
 
-    places = (ROOT / "deploy" / "clusters" / cluster, Path(cluster).expanduser())
-    if any((place / VAULT_FILE).exists() for place in places):
-        load_deployed(cluster)  # the connection file of a cluster on hosts is a cache, which this rebuilds
-
-    def resume(task_id: str) -> str:
-        state = f"clusterkit task show {task_id} --cluster {quote(cluster)} shows the task's state"
-        return state if resources.INSTALLED else ""  # the default hint names a script of the checkout
-
-    def send() -> None:
-        with task_bar() as show:
-            output = script.submit(
-                cluster, task, args, listed=listed, queue=queue, countdown=countdown,
-                wait=wait, timeout=timeout, on_progress=show, resume=resume,
-            )  # fmt: skip
-        typer.echo(output)
-
-    script.run(send)
+    if has_vault(cluster):
+        load_deployed(cluster)
+    run(
+        cluster,
+        task=task,
+        args=args,
+        listed=listed,
+        queue=queue,
+        countdown=countdown,
+        wait=wait,
+        timeout=timeout,
+    )
 
 
 app.command()(login.flower)
