@@ -18,7 +18,6 @@ import kombu
 from amqp.serialization import dumps as amqp_dumps
 from celery import signals, uuid
 from celery.app.routes import MapRoute
-from celery.utils.saferepr import saferepr
 from kombu.compression import compress
 from kombu.serialization import dumps
 from kombu.transport.pyamqp import Channel
@@ -320,7 +319,7 @@ class _Template:
         return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority, notice=notice)
 
     def _text(self, value: Any, longest: int) -> str:
-        return argsrepr.plain(value, longest) or str(saferepr(value, longest, maxlevels=self._levels))
+        return argsrepr.text(value, longest, self._levels)
 
 
 def _index_field(index: int) -> bytes:

@@ -166,10 +166,11 @@ class AMQP(CapturableAMQP, BaseAMQP):
             for field in ("args", "kwargs"):
                 if options.get(f"{field}repr") is None:
                     options[f"{field}repr"] = hidden_arguments.text(self.app, running.request, field)
+        levels = self.app.conf.get("task_repr_maxlevels", 3)
         if options.get("argsrepr") is None:
-            options["argsrepr"] = argsrepr.plain(args or (), self.argsrepr_maxsize)
+            options["argsrepr"] = argsrepr.text(args or (), self.argsrepr_maxsize, levels)
         if options.get("kwargsrepr") is None:
-            options["kwargsrepr"] = argsrepr.plain(kwargs or {}, self.kwargsrepr_maxsize)
+            options["kwargsrepr"] = argsrepr.text(kwargs or {}, self.kwargsrepr_maxsize, levels)
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
