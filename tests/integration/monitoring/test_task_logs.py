@@ -258,6 +258,6 @@ def test_two_clicks_lead_from_the_overview_to_a_failures_log_lines(
         "1a2b3c4 Look up",
         "WARNING print of <7>",
         "frames of Celery and clusterkit",
-        f"cluster logs --task {ids[-1]}",
+        f"clusterkit logs --task {ids[-1]}",
     ):
         assert text in shown
