@@ -104,7 +104,8 @@ SETS: Final = {
         *("many-lines", "many-lines-gevent", "chains", "long-chains", "retry", "short-countdown", "failure"),
         *("async", "async-asyncio", "keys", "tokens", "token-error", "token-logs"),
     ],
-    "growth": [each for name in _LINEAR for each in (f"{name}-{TENTH}", name)],
+    # The small ones first: they would reuse the memory that a large one has freed, and seem to need none.
+    "growth": [*(f"{name}-{TENTH}" for name in _LINEAR), *_LINEAR],
 }
 
 
