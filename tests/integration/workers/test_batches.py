@@ -276,12 +276,12 @@ def submit(app: Celery, task_id: str, action: str) -> None:
 
 
 def observe(
-    workers: BatchWorkers, app: Celery, actions: list[str], profile: str
+    workers: BatchWorkers, app: Celery, actions: list[str], pool: str, profile: str
 ) -> tuple[dict[str, Any], Any]:
     """Run ``actions`` on a new node. Return all that was observed of each task, and the node's statistics."""
     run = f"run-{uuid.uuid4().hex[:8]}"
     tasks = {f"{run}-{action}-{number}": action for number, action in enumerate(actions)}
-    options = ("--concurrency", "2", "--prefetch-multiplier", "60", "--task-events")
+    options = ("--pool", pool, "--concurrency", "2", "--prefetch-multiplier", "60", "--task-events")
     node = workers.start(*options, profile=profile, app="observedapp")
     for name in ("act", "limited") * 10:  # only tasks that are known to be short take the fast path
         app.send_task(name, kwargs={"action": ""}, queue=QUEUE).get(timeout=WAIT_TIMEOUT)
@@ -329,13 +329,23 @@ def observe(
     return {task_id: sorted(found) for task_id, found in seen.items()}, stats
 
 
-@pytest.mark.gate
-def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: BatchWorkers, app: Celery) -> None:
+@pytest.mark.parametrize(
+    ("pool", "impossible"),
+    [
+        pytest.param("prefork", (), marks=pytest.mark.gate, id="prefork"),
+        pytest.param("gevent", ("die",), marks=pytest.mark.gate, id="gevent"),
+        pytest.param("eventlet", ("die", "overrun"), id="eventlet"),
+    ],
+)
+def test_the_fast_path_and_celerys_path_are_indistinguishable(
+    workers: BatchWorkers, app: Celery, pool: str, impossible: tuple[str, ...]
+) -> None:
     """Compares each task's state, request, signals, events and log records. $TEST_SEED selects the order."""
     actions = [action for action, (count, _) in WORKLOAD.items() for _ in range(count)]
+    actions = [action for action in actions if action not in impossible]
     random.Random(os.environ.get("TEST_SEED", "37")).shuffle(actions)  # noqa: S311
-    fast, fast_stats = observe(workers, app, actions, "default")
-    usual, usual_stats = observe(workers, app, actions, "long-tasks")  # that profile has no batches
+    fast, fast_stats = observe(workers, app, actions, pool, "default")
+    usual, usual_stats = observe(workers, app, actions, pool, "long-tasks")  # that has no fast path
     assert fast_stats["clusterkit_fast_path"]["finished"] > 20, "more than the warm-up"
     obstacles = fast_stats["clusterkit_fast_path"]["obstacles"]
     assert obstacles.pop("early") == "early acknowledgement"

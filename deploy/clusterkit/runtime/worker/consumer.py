@@ -52,6 +52,7 @@ from clusterkit.runtime.worker.execute.batches import Batches
 from clusterkit.runtime.worker.execute.error_boundary import ErrorBoundary
 from clusterkit.runtime.worker.execute.fast_path import FastPath
 from clusterkit.runtime.worker.execute.slots import Slots
+from clusterkit.runtime.worker.lazy_requests import LazyRequests
 from clusterkit.runtime.worker.lifecycle import Lifecycle, Request
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.node.adaptive_prefetch import AdaptivePrefetch
@@ -160,6 +161,7 @@ class Consumer(Lifecycle):
         self.admission = Admission(self, self._dispatch, (self.pauses, self.keys, self.rates))
         self.on_task_request = self.admit
         self.acks = self._create_acks()
+        self.lazy_requests = self._create_lazy_requests()
         if self.acks and profiles.may_requeue_prefetched(self.prefetch_multiplier):
             Rebalancer(self)
         self._start_tracing()
@@ -200,6 +202,12 @@ class Consumer(Lifecycle):
             return Batches(self, profile.batch)
         prefetch = AdaptivePrefetch(self)
         return Batches(self, profile.batch, prefetch.sample, prefetch.requeue_excess)
+
+    def _create_lazy_requests(self) -> LazyRequests | None:
+        # A worker that is embedded in an app's tests may lack Celery's fast tracer.
+        if self.slots and self.acks and profiles.current().batch > 1 and self.app.use_fast_trace_task:
+            return LazyRequests(self, self.slots.submit)
+        return None
 
     def _create_acks(self) -> wire.Acks | None:
         # An app's own tests may use another broker.
@@ -322,6 +330,8 @@ class Consumer(Lifecycle):
             wire.Splitter(
                 self.task_consumer, self.acks, self.batches.short_task, self.batches.submit, state.revoked
             )
+        elif (lazy := self.lazy_requests) and self.acks:
+            wire.Splitter(self.task_consumer, self.acks, lazy.task_named, lazy.submit, state.revoked)
         elif self.acks and not self.pool.uses_semaphore:
             wire.Splitter(self.task_consumer, self.acks, self.app.tasks.get, wire.dispatch, ())
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
@@ -377,6 +387,7 @@ class Consumer(Lifecycle):
         """Update `celery.worker.state`, which lags while a pool process runs several tasks as one batch."""
         if self.batches:
             self.batches.synchronize()
+        self.fast_path.clear()  # the caller may set a rate limit or a time limit next
 
     def parse_waiting(self) -> None:
         """Build a Celery ``Request`` for each prefetched message that is not parsed yet."""

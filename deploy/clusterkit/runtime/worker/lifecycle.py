@@ -5,7 +5,8 @@ worker or stay unacknowledged. Celery 5.7 acknowledges a message that it cannot 
 malformed ones. This module dead-letters both kinds, with the reason in the log and in the result store.
 
 On a prefork worker, most messages of short tasks take the fast path (`execute.fast_path`): a pool process
-parses, validates and executes the message, and the main process only acknowledges it.
+parses, validates and executes the message, and the main process only acknowledges it. On gevent and eventlet,
+`lazy_requests` is the fast path.
 
 This code runs for every message, so for speed it checks for rare cases before it calls other modules.
 """

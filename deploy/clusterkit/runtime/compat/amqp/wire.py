@@ -153,9 +153,9 @@ def read_messages(connection: Any, loop: Any) -> None:
     loop.call_soon(read_messages, connection, loop)
 
 
-def _read_more(transport: Any) -> None:
+def _read_more(transport: Any, timeout: float = 0) -> None:
     try:
-        with transport.having_timeout(0):
+        with transport.having_timeout(timeout):
             data = transport._quick_recv(_SPLIT_SIZE)
     except OSError as error:
         transport.connected = isinstance(error, TimeoutError)
@@ -173,9 +173,12 @@ def _has_frame(transport: Any) -> bool:
 
 
 def _drain_events(connection: Any, timeout: float | None = None) -> None:
-    connection.drain_events(timeout)
-    deadline = time.monotonic() + _MAX_DRAIN_TIME
     splitter = getattr(connection, "splitter", None)
+    if splitter and timeout and connection.connected and splitter.split():
+        _read_more(connection.transport, timeout)  # py-amqp would parse the first message that arrives
+    else:
+        connection.drain_events(timeout)
+    deadline = time.monotonic() + _MAX_DRAIN_TIME
     while connection.connected and _has_frame(connection.transport) and time.monotonic() < deadline:
         if splitter and splitter.split():
             return
@@ -223,15 +226,22 @@ class Delivery:
         """Whether the acknowledgement of this delivery was sent or is scheduled."""
         return bool(self._state)
 
-    def parse(self) -> Message:
-        """Return kombu's message for this delivery."""
-        message = self.channel.message_to_python(self._amqp_message())
+    def parse(self, decoded: tuple[dict[str, Any], Any] | None = None) -> Message:
+        """Return kombu's message for this delivery. ``decoded`` has its properties and payload, if known."""
+        raw = self._amqp_message()
+        if decoded:
+            raw.properties = decoded[0]
+        message = self.channel.message_to_python(raw)
         message.accept, message.arrived = self.splitter.consumer.accept, self.arrived
+        if decoded:
+            message._decoded_cache = decoded[1]
         return message
 
     def replace_with(self, message: Message) -> None:
         """Replace this raw delivery with its parsed ``message`` among the unacknowledged messages."""
-        if self.channel is self.splitter.acks._channel:
+        if self.acknowledged:
+            message._state = self._state
+        elif self.channel is self.splitter.acks._channel:
             self.splitter.acks.track(message)
 
     def dispatch(self) -> None:

@@ -98,6 +98,22 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
             in_parts = functools.partial(_publish_in_parts, self.producer._publish, limit)
             self.producer._publish = functools.wraps(_publish_in_parts)(in_parts)  # a retry reads its name
 
+    def _publish_encoded(self, entries: list[Any], producer: Any, routing_key: str) -> None:
+        try:
+            producer.publish(
+                f"[{','.join([each if type(each) is str else json.dumps(each) for each in entries])}]",
+                content_type="application/json",
+                content_encoding="utf-8",
+                routing_key=routing_key,
+                exchange=self.exchange.name,
+                declare=[self.exchange],
+                headers=self.headers,
+                delivery_mode=self.delivery_mode,
+            )
+        except Exception:  # noqa: BLE001 - Celery's method keeps the events for the next connection
+            groups = [json.loads(f"[{each}]") if type(each) is str else [each] for each in entries]
+            super()._publish([event for group in groups for event in group], producer, routing_key)
+
 
 def _publish_in_parts(publish: Callable[..., Any], limit: int, body: str, *args: Any) -> None:
     if len(body) <= limit:  # the JSON is ASCII
@@ -162,22 +178,6 @@ class BufferedDispatcher(_Dispatcher):
             for start in range(0, len(event), _MAX_BUFFERED):
                 super()._publish(event[start : start + _MAX_BUFFERED], producer, routing_key)
 
-    def _publish_encoded(self, entries: list[Any], producer: Any, routing_key: str) -> None:
-        try:
-            producer.publish(
-                f"[{','.join([each if type(each) is str else json.dumps(each) for each in entries])}]",
-                content_type="application/json",
-                content_encoding="utf-8",
-                routing_key=routing_key,
-                exchange=self.exchange.name,
-                declare=[self.exchange],
-                headers=self.headers,
-                delivery_mode=self.delivery_mode,
-            )
-        except Exception:  # noqa: BLE001 - Celery's method keeps the events for the next connection
-            groups = [json.loads(f"[{each}]") if type(each) is str else [each] for each in entries]
-            super()._publish([event for group in groups for event in group], producer, routing_key)
-
 
 def _split_by_size(entries: list[Any]) -> Iterator[list[Any]]:
     start = size = 0
@@ -205,8 +205,6 @@ class GreenDispatcher(_Dispatcher):
         """Queue an event and return at once."""
         if not self.enabled or (self.groups and celery_event.group_from(type) not in self.groups):
             return
-        if not self.waiting:  # daylight saving time changes the offset
-            self._update_common_fields()
         clock = None if blind else self.clock.forward()
         event = {**self._common, "clock": clock, "timestamp": time.time(), **self._completed(type, fields)}
         if _SEND_OPTIONS.isdisjoint(fields):
@@ -214,7 +212,15 @@ class GreenDispatcher(_Dispatcher):
         else:
             own = {name: value for name, value in event.items() if name not in _SEND_OPTIONS}
             event = fields.get("Event", celery_event.Event)(type, **own, utcoffset=utcoffset())
-        self.waiting.append((event, type.replace("-", ".")))
+        self._queue(event, type.replace("-", "."))
+
+    def send_encoded(self, event: str) -> None:
+        """Queue a task event that is already encoded as JSON, and return at once."""
+        if self.enabled:
+            self._queue(event, "task.multi")
+
+    def _queue(self, event: Any, key: str) -> None:
+        self.waiting.append((event, key))
         if not self._wake.is_set():  # setting it takes a lock
             self._wake.set()
         if self._sender is None:
@@ -266,6 +272,7 @@ class GreenDispatcher(_Dispatcher):
             self._wake.wait()
             time.sleep(FLUSH_DELAY)
             self._wake.clear()
+            self._update_common_fields()  # daylight saving time changes the offset
             while self.waiting and self.producer is producer:
                 self._send_next(producer, connection)
         with contextlib.suppress(Exception):
@@ -278,12 +285,15 @@ class GreenDispatcher(_Dispatcher):
         together = [event]
         while self.waiting and len(together) < _MAX_PER_MESSAGE and _is_task_event(*self.waiting[0]):
             together.append(self.waiting.popleft()[0])
-        return (together, "task.multi") if len(together) > 1 else (event, key)
+        return (together, "task.multi") if len(together) > 1 or type(event) is str else (event, key)
 
     def _send_next(self, producer: Any, connection: kombu.Connection) -> None:
         event, key = self._next()
         self._sending_since = time.monotonic()
-        self._publish(event, producer, key)
+        if isinstance(event, list) and str in map(type, event):
+            self._publish_encoded(event, producer, key)
+        else:
+            self._publish(event, producer, key)
         if self._outbound_buffer:  # the connection is down
             self.waiting.appendleft((event, key))
             self._outbound_buffer.clear()
@@ -296,4 +306,4 @@ class GreenDispatcher(_Dispatcher):
 
 
 def _is_task_event(event: Any, key: str) -> bool:
-    return isinstance(event, dict) and key.startswith("task.")
+    return isinstance(event, dict | str) and key.startswith("task.")

@@ -111,6 +111,12 @@ def restore_execution(request: BaseRequest) -> None:
     del request.execute_using_pool
 
 
+def share_request_dict(request: BaseRequest, fields: dict[str, Any]) -> None:
+    """Make ``fields``, which a running task may already use, the ``request_dict`` of ``request``."""
+    fields.update(request._request_dict | fields)
+    request._request_dict = fields
+
+
 def send_ack(request: BaseRequest) -> None:
     """Send the ack for the message of ``request``, even if ``request.acknowledged`` is already set."""
     request._on_ack(celery.worker.request.logger, request._connection_errors)

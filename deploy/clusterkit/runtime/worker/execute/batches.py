@@ -88,8 +88,7 @@ _progress: Final[list[runs.Progress]] = []
 
 def _job_of(request: Any) -> tuple[Any, ...]:
     if type(request) is Delivery:
-        is_logged, request.is_logged = request.is_logged, True
-        return request.type, request.header, request.body, request.route, request.arrived, is_logged
+        return fast_path.job_of(request)
     # The payload is decoded already, so the process need not decode it again.
     return request.type, request.id, request.request_dict, decoded_body(request), None, None
 
@@ -260,7 +259,6 @@ class Batches:
         if self.commits:
             self.commits.synchronize()
         self.parse_waiting()
-        self._consumer.fast_path.clear()  # the caller may set a rate limit or a time limit next
 
     def parse_waiting(self) -> None:
         """Parse each raw message (`Delivery`) that waits for a pool process into a Celery ``Request``."""
@@ -338,7 +336,7 @@ class Batches:
         self._request_slots()
 
     def _send_chord(self, write: offers.Write) -> None:
-        """Ask a process to finish a chord. If none does, the claim expires and the reconciler takes over."""
+        """Ask a process to finish a chord. If none does soon, the reconciler takes over."""
         failed = functools.partial(logger.warning, "a chord is left to the reconciler: %s")
         self._consumer.boundary.apply_unguarded(hand_over.finish_chord, args=(write,), error_callback=failed)
         prefork.write_jobs(self._consumer.pool, self._consumer.hub)

@@ -100,13 +100,43 @@ class ErrorBoundary:
                 is_shared = pool.is_green or hasattr(request, "terminate_job")
                 owns = "process" if isinstance(pool, solo.TaskPool) else "" if is_shared else "thread"
                 target, args = runs.measured, (owns, target, *args)
-            if hasattr(pool, "timeout"):  # gevent; the other pools here have no time limits
-                target, args = _call_with_limit, (options["timeout"] or pool.timeout, target, *(args or ()))
-                options["timeout"] = 0
-            options["accept_callback"] = functools.partial(self._log_errors, options["accept_callback"])
             options["callback"] = self._finisher(request, run, options)
-            target, args = capture_errors, (target, *(args or ()))
+            return run.follow(self._apply_here((target, *(args or ())), kwargs, options))
         return run.follow(self.apply_unguarded(target, args, kwargs, **options))
+
+    def apply_lazily(
+        self, request: Any, job: tuple[Any, ...], accepted: Callable[..., None], finish: Callable[[Any], bool]
+    ) -> None:
+        """Run ``job``, a function and its arguments, for a request that `lazy_requests` has not built.
+
+        ``accepted`` is called at the start, and ``finish`` with the outcome. If that returns False, the
+        request's own callbacks get the outcome.
+        """
+        run = self._runs[request] = Run()
+
+        def callback(outcome: Any) -> None:
+            try:
+                if not finish(outcome):
+                    settle = functools.partial(self._consumer.settle, request)
+                    own = {
+                        "callback": functools.partial(settle, request.on_success),
+                        "timeout_callback": functools.partial(settle, request.on_timeout),
+                    }
+                    self._finisher(request, run, own)(outcome)
+            finally:
+                run.finished = True
+
+        options = {"accept_callback": accepted, "callback": callback, "timeout": request.task.time_limit}
+        run.follow(self._apply_here(job, {}, options))
+
+    def _apply_here(self, job: tuple[Any, ...], kwargs: Any, options: dict[str, Any]) -> Any:
+        """Pass ``job`` to a pool that runs it in this process."""
+        pool = self._consumer.pool
+        if hasattr(pool, "timeout"):  # gevent; the other pools here have no time limits
+            job = (_call_with_limit, options["timeout"] or pool.timeout, *job)
+            options["timeout"] = 0
+        options["accept_callback"] = functools.partial(self._log_errors, options["accept_callback"])
+        return self.apply_unguarded(capture_errors, job, kwargs, **options)
 
     def _log_errors(self, callback: Callable[..., Any], *args: Any) -> None:
         try:

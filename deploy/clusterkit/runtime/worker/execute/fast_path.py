@@ -4,6 +4,8 @@ The main process reads only the task's name, and passes the raw message to a poo
 runs the task. If the task succeeds, the main process just acknowledges the message, sends the task's events
 and updates its counters. The main process builds Celery's ``Request`` only when it needs one, for example
 because the task fails, runs for a long time or is the subject of a control command.
+
+On gevent and eventlet, `worker.lazy_requests` uses the same parts within one process.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from celery.worker import state, strategy
 from kombu.serialization import loads
 
 from clusterkit.runtime.compat.amqp import wire
-from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher, GreenDispatcher
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
 from clusterkit.runtime.contract import custom_properties, masking, notices, priority_order
 from clusterkit.runtime.contract.attempts import FIELD, Attempt, State
@@ -37,7 +39,7 @@ from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.settle import deferral, ending
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
 
     from clusterkit.runtime.contract.replies import FastPathUse, Stats
 
@@ -62,6 +64,7 @@ class _Consumer(Connected, PoolOwner, Protocol):
     fast_path: FastPath
     fast_path_count: int
     batches: Any
+    lazy_requests: Any
 
     def has_custom_handler(self) -> bool: ...
 
@@ -78,7 +81,7 @@ class FastPath(dict[str, Any]):
 
     def __init__(self, consumer: _Consumer, request_class: type) -> None:
         self._consumer, self._request_class = consumer, request_class
-        if consumer.hub:
+        if consumer.hub or consumer.pool.is_green:
             consumer.timer.call_repeatedly(_RECHECK_INTERVAL, self.clear)
 
     def __missing__(self, name: str) -> Any:
@@ -93,15 +96,16 @@ class FastPath(dict[str, Any]):
         """
         consumer = self._consumer
         events = consumer.event_dispatcher
+        node_limit = not consumer.pool.is_green and prefork.inner(consumer.pool).soft_timeout
         obstacles = {
             "a custom Request": task.Request is not self._request_class,
             "a custom Strategy": _resolved(task.Strategy) is not strategy.default,
             "early acknowledgement": not task.acks_late,
-            "a soft time limit": task.soft_time_limit or prefork.inner(consumer.pool).soft_timeout,
+            "a soft time limit": task.soft_time_limit or node_limit,
             "a receiver of task_received": signals.task_received.receivers or consumer.on_task_message,
             "a custom consumer": consumer.has_custom_handler(),
             "custom events": events
-            and (not isinstance(events, BufferedDispatcher) or events.serializer != "json"),
+            and (not isinstance(events, BufferedDispatcher | GreenDispatcher) or events.serializer != "json"),
             "classic queues": consumer.qos_global,
             "the log level DEBUG": strategy.logger.isEnabledFor(logging.DEBUG),
         }
@@ -120,25 +124,13 @@ class FastPath(dict[str, Any]):
         The task is added to the worker's reserved tasks, but is not run. Return None if the message is
         invalid or cannot run immediately, for example because it has an ETA.
         """
-        consumer = self._consumer
+        request: Any = object.__new__(self._request_class)
         try:
             message = delivery.parse()
             check_immediate(message, delivery.type)
-            request = self._request_class(
-                message,
-                on_ack=functools.partial(consumer.call_soon, message.ack_log_error),
-                on_reject=functools.partial(consumer.call_soon, message.reject_log_error),
-                app=consumer.app,
-                hostname=consumer.hostname,
-                eventer=consumer.event_dispatcher,
-                task=delivery.task,
-                connection_errors=consumer.connection_errors,
-                utc=consumer.app.uses_utc_timezone(),
-            )
+            self.initialize(request, delivery, message)
         except Exception:  # noqa: BLE001 - the usual path reports it
             return None
-        delivery.replace_with(message)
-        request.defer_ack = consumer.defer_ack
         state.task_reserved(request)
         try:
             if not delivery.is_logged:
@@ -149,6 +141,23 @@ class FastPath(dict[str, Any]):
             logger.exception("cannot report the arrival of task %s[%s]", request.name, request.id)
         return request
 
+    def initialize(self, request: Any, delivery: wire.Delivery, message: Any) -> None:
+        """Initialize the new ``request`` with ``message``, which takes the place of ``delivery``."""
+        consumer = self._consumer
+        request.__init__(
+            message,
+            on_ack=functools.partial(consumer.call_soon, message.ack_log_error),
+            on_reject=functools.partial(consumer.call_soon, message.reject_log_error),
+            app=consumer.app,
+            hostname=consumer.hostname,
+            eventer=consumer.event_dispatcher,
+            task=delivery.task,
+            connection_errors=consumer.connection_errors,
+            utc=consumer.app.uses_utc_timezone(),
+        )
+        delivery.replace_with(message)
+        request.defer_ack = consumer.defer_ack
+
 
 class FastPathStep(bootsteps.StartStopStep):
     """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
@@ -156,12 +165,12 @@ class FastPathStep(bootsteps.StartStopStep):
     def info(self, consumer: _Consumer) -> Stats:
         """Return the ``inspect stats`` entries on the fast path and on the results stored in groups.
 
-        Return {} if this worker does not send tasks to its pool in batches, which both optimizations need.
+        Return {} if this worker's pool or profile has no fast path.
         """
-        if not consumer.batches:
+        if not (consumer.batches or consumer.lazy_requests):
             return {}
         stats: Stats = {"clusterkit_fast_path": consumer.fast_path.stats()}
-        if commits := consumer.batches.commits:
+        if commits := consumer.batches and consumer.batches.commits:
             tasks = consumer.app.tasks.items()
             obstacles = {name: why for name, task in tasks if (why := hand_over.obstacle(task))}
             stats["clusterkit_group_commit"] = {"finished": commits.count, "obstacles": obstacles}
@@ -183,7 +192,7 @@ class Shared(NamedTuple):
     """The first of the values of the worker's logical clock that are reserved for this batch."""
 
 
-def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) -> Shared:
+def shared_state(accept: Collection[str] | None, events: Any, batch: Sequence[Any]) -> Shared:
     """Return the settings that are sent to a pool process along with the task messages in ``batch``.
 
     The process uses them to decode the messages and create task events. ``accept`` lists the accepted content
@@ -208,10 +217,36 @@ class Call:
     delivery_info: dict[str, Any]
     properties: dict[str, Any]
     attempt: Attempt = field(init=False)
-    events: tuple[str, str, str] | None = None
+    events: tuple[str, ...] = ()
     """The JSON text of the task's events, around the values that are known only after it has run."""
     secrets: masking.Secrets = masking.NO_SECRETS
     """Kept from the search for the events, so that the task does not repeat that search."""
+
+    def start(self, now: float) -> None:
+        """Record that the task starts at the Unix time ``now``."""
+        attempt = self.attempt
+        attempt.started = now
+        attempt.waited = None if attempt.sent is None else max(now - attempt.sent, 0.0)
+
+    def started_event(self) -> str:
+        """Return the event `task-started` as JSON."""
+        return f"{self.events[1]}{self.attempt.started:.6f}}}"
+
+    def succeeded_event(self, result: runs.Result, secrets: masking.Secrets) -> str:
+        """Return the event `task-succeeded` as JSON, with ``secrets`` masked in the task's ``result``."""
+        _, text, seconds = result
+        attempt = self.attempt
+        attempt.state, attempt.cpu, attempt.memory = State.SUCCESS, result.usage.cpu, result.usage.memory
+        return (
+            f'{self.events[2]}{time.time():.6f},"result":{quoted(masking.masked(text, secrets))},'
+            f'"runtime":{seconds},"{FIELD}":{json.dumps(attempt.to_event()[FIELD])}}}'
+        )
+
+
+def job_of(delivery: wire.Delivery) -> tuple[Any, ...]:
+    """Return what `parse` needs of ``delivery``. Only the first such job logs the message's arrival."""
+    is_logged, delivery.is_logged = delivery.is_logged, True
+    return delivery.type, delivery.header, delivery.body, delivery.route, delivery.arrived, is_logged
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
@@ -225,10 +260,14 @@ def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
     for position, (job, call) in enumerate(zip(jobs, calls, strict=True)):
         if type(call) is Call:
             name, _, _, _, arrived, is_logged = job
-            if not is_logged:
-                unlogged.append(call)
-            if name in shared.with_events:
-                call.events = _events(shared, position, call, arrived + offset)
+            try:
+                if name in shared.with_events:
+                    call.events = _events(shared, position, call, arrived + offset)
+            except Exception:  # noqa: BLE001 - the usual path reports it
+                calls[position] = None
+            else:
+                if not is_logged:
+                    unlogged.append(call)
     task_log.received.log(unlogged)
     return calls
 
@@ -265,11 +304,8 @@ def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[
     )
 
 
-def execute(call: Call) -> tuple[Any, Summary | None]:
-    """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
-
-    The summary holds the task's metrics and events. It is None unless the task succeeded.
-    """
+def request_dict(call: Call) -> dict[str, Any]:
+    """Return the fields from which Celery's tracer creates ``task.request``."""
     headers, properties = call.headers, call.properties
     request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
         **headers,
@@ -282,26 +318,28 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         custom_properties.unpack(request, headers)
     if priority_order.HEADER in headers:
         priority_order.restore(request, headers)
-    attempt = call.attempt
-    attempt.started = started = time.time()
-    attempt.waited = None if attempt.sent is None else max(started - attempt.sent, 0.0)
+    return request
+
+
+def execute(call: Call) -> tuple[Any, Summary | None]:
+    """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
+
+    The summary holds the task's metrics and events. It is None unless the task succeeded.
+    """
+    headers, request = call.headers, request_dict(call)
+    call.start(time.time())
     result = runs.in_pool_process(
         fast_trace_task, headers["task"], headers["id"], request, call.payload, None, None
     )
-    failed, text, seconds = result
+    failed, _, seconds = result
     if failed or seconds is None:
         return result, None
     events = ""
     if call.events:
-        received, start, success = call.events
-        text = masking.masked(text, masking.running.get())
-        attempt.state, attempt.cpu, attempt.memory = State.SUCCESS, result.usage.cpu, result.usage.memory
-        events = (
-            f"{received},{start}{started:.6f}}},{success}{time.time():.6f},"
-            f'"result":{quoted(text)},"runtime":{seconds},"{FIELD}":{json.dumps(attempt.to_event()[FIELD])}}}'
-        )
+        succeeded = call.succeeded_event(result, masking.running.get())
+        events = f"{call.events[0]},{call.started_event()},{succeeded}"
     name = headers.get("shadow") or headers["task"]
-    return result, (headers["task"], name, attempt.waited, seconds, events, sender_of(headers))
+    return result, (headers["task"], name, call.attempt.waited, seconds, events, sender_of(headers))
 
 
 class Totals(NamedTuple):

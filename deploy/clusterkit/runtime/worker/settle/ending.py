@@ -229,18 +229,18 @@ class EndingRequest(BaseRequest):
         super().__init__(*args, **options)
         is_again = bool(self.delivery_info["redelivered"])
         self.attempt = received(self.request_dict, decoded_body(self), self.hostname, redelivered=is_again)
-        self._secrets = masking.secrets(self.request_dict, decoded_body(self))  # the task may change the body
+        self.secrets = masking.secrets(self.request_dict, decoded_body(self))  # the task may change the body
         self._masked: dict[str, str] = {"": ""}
 
     def masked(self, text: str) -> str:
         """Return ``text`` masked, and no longer than `size_limits.shortened` would make it."""
         if text not in self._masked:  # the event, the attempt and the failed task's record repeat an error
-            self._masked[text] = size_limits.masked(text, self._secrets)
+            self._masked[text] = size_limits.masked(text, self.secrets)
         return self._masked[text]
 
     def masked_result(self, text: str) -> str:
         """Return the ``text`` of a result masked. Celery has already cut it."""
-        return masking.masked(text, self._secrets)
+        return masking.masked(text, self.secrets)
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[Ending]:

@@ -96,9 +96,9 @@ def test_the_loop_of_a_green_pool_gets_every_message_in_order(chunk: int) -> Non
             broker.sendall(data[at : at + chunk])
             with contextlib.suppress(TimeoutError):
                 while True:
-                    wire._drain_events(channel.connection, 0)
+                    wire._drain_events(channel.connection, 0.001)
     assert list(map(content, found)) == list(map(content, read(data, split=False)))
-    assert chunk < len(data) or wire.Delivery in map(type, found)
+    assert type(found[0]) is wire.Delivery
 
 
 def test_takes_a_message_that_arrives_in_two_parts() -> None:
