@@ -105,7 +105,6 @@ class _Run:
 
     def __init__(self, consumer: _Consumer, delivery: Delivery, call: fast_path.Call) -> None:
         self._consumer, self._delivery, self._call = consumer, delivery, call
-        self._request_dict = fast_path.request_dict(call)
         self._sender = sender_of(call.headers)
         self.id, self.name = call.headers["id"], call.headers.get("shadow") or delivery.type
         self.type, self.task, self.delivery_info = delivery.type, delivery.task, call.delivery_info
@@ -122,13 +121,13 @@ class _Run:
         object.__setattr__(request, "__class__", Request)
         del request._run  # noqa: SLF001 - this object
         self._consumer.fast_path.initialize(request, delivery, message)
-        share_request_dict(request, self._request_dict)
+        share_request_dict(request, call.request)
         request.attempt, request.secrets = call.attempt, call.secrets
         request.time_start, request.worker_pid = self.time_start, self.worker_pid
         request.acknowledged = request.has_ended = delivery.acknowledged
 
     def start(self, request: Any, _pool: Any) -> None:
-        job = ("", fast_trace_task, self.type, self.id, self._request_dict, self._call.payload, None, None)
+        job = ("", fast_trace_task, self.type, self.id, self._call.request, self._call.payload, None, None)
         self._consumer.boundary.apply_lazily(
             request,
             (runs.measured, *job),

@@ -534,6 +534,7 @@ class Batches:
             and self._consumer.settle_unparsed([request], fast_path.total([summary]))
         ):
             return
+        value = runs.unpacked(*value) if summary else value
         if value is not None:  # otherwise the pool process has declined the message
             request = self._parsed(request)
         if type(request) is Delivery:

@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 from json.encoder import encode_basestring_ascii as quoted
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from celery import bootsteps, current_app, signals
+from celery import bootsteps, signals
+from celery.app import app_or_default
 from celery.app.trace import fast_trace_task
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
@@ -29,7 +30,7 @@ from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher, GreenDispatcher
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
 from clusterkit.runtime.contract import custom_properties, masking, notices, priority_order
-from clusterkit.runtime.contract.attempts import FIELD, Attempt, State
+from clusterkit.runtime.contract.attempts import FIELD, Attempt, Link, State
 from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
@@ -127,6 +128,7 @@ class FastPath(dict[str, Any]):
         request: Any = object.__new__(self._request_class)
         try:
             message = delivery.parse()
+            validation.check(message)
             check_immediate(message, delivery.type)
             self.initialize(request, delivery, message)
         except Exception:  # noqa: BLE001 - the usual path reports it
@@ -205,20 +207,38 @@ def shared_state(accept: Collection[str] | None, events: Any, batch: Sequence[An
     return Shared(accept, {each.type for each in batch if each.task.send_events}, events.common_fields, clock)
 
 
+def job_of(delivery: wire.Delivery) -> tuple[Any, ...]:
+    """Return what `parse` needs of ``delivery``. Only the first such job logs the message's arrival."""
+    is_logged, delivery.is_logged = delivery.is_logged, True
+    return delivery.type, delivery.header, delivery.body, delivery.route, delivery.arrived, is_logged
+
+
 @dataclass(slots=True)
 class Call:
-    """A decoded task message in a pool process.
+    """A task message on the fast path. The first fields are those of `job_of`, and `parse` sets the others.
 
-    ``headers``, ``payload`` and ``delivery_info`` have the same meaning as in kombu's ``Message``.
+    ``headers``, ``payload``, ``delivery_info`` and ``properties`` are as in kombu's ``Message``.
     """
 
-    headers: dict[str, Any]
-    payload: Any
-    delivery_info: dict[str, Any]
-    properties: dict[str, Any]
+    name: str
+    header: bytes
+    body: bytes | str
+    route: dict[str, str]
+    arrived: float
+    is_logged: bool
+    clock: int
+    """The logical clock of its first event."""
+    headers: dict[str, Any] = field(init=False)
+    payload: Any = field(init=False)
+    delivery_info: dict[str, Any] = field(init=False)
+    properties: dict[str, Any] = field(init=False)
     attempt: Attempt = field(init=False)
+    request: dict[str, Any] = field(init=False)
+    """The fields from which Celery's tracer creates ``task.request``."""
+    described: dict[str, Any] | None = None
+    """The fields of `task-received`, if the task sends events."""
     events: tuple[str, ...] = ()
-    """The JSON text of the task's events, around the values that are known only after it has run."""
+    """The JSON text of the task's events, up to the values that are known only after it has started."""
     secrets: masking.Secrets = masking.NO_SECRETS
     """Kept from the search for the events, so that the task does not repeat that search."""
 
@@ -234,19 +254,13 @@ class Call:
 
     def succeeded_event(self, result: runs.Result, secrets: masking.Secrets) -> str:
         """Return the event `task-succeeded` as JSON, with ``secrets`` masked in the task's ``result``."""
-        _, text, seconds = result
-        attempt = self.attempt
-        attempt.state, attempt.cpu, attempt.memory = State.SUCCESS, result.usage.cpu, result.usage.memory
+        attempt, usage = self.attempt, result.usage
+        waited = "" if attempt.waited is None else f',"waited":{attempt.waited:.6f}'
+        used = "" if usage.cpu is None else f',"cpu":{usage.cpu:.6f},"memory":{usage.memory}'
         return (
-            f'{self.events[2]}{time.time():.6f},"result":{quoted(masking.masked(text, secrets))},'
-            f'"runtime":{seconds},"{FIELD}":{json.dumps(attempt.to_event()[FIELD])}}}'
+            f'{self.events[2]},"started":{attempt.started:.6f}{waited}{used}}},"timestamp":{time.time():.6f},'
+            f'"result":{quoted(masking.masked(result[1], secrets))},"runtime":{result[2]}}}'
         )
-
-
-def job_of(delivery: wire.Delivery) -> tuple[Any, ...]:
-    """Return what `parse` needs of ``delivery``. Only the first such job logs the message's arrival."""
-    is_logged, delivery.is_logged = delivery.is_logged, True
-    return delivery.type, delivery.header, delivery.body, delivery.route, delivery.arrived, is_logged
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
@@ -255,59 +269,47 @@ def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
     Return one item per job, in order: a `Call`, or None if the main process must handle the message, for
     example because it is invalid or has an ETA. A job that is already decoded is returned unchanged.
     """
-    calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
-    offset, unlogged = time.time() - time.monotonic(), []
-    for position, (job, call) in enumerate(zip(jobs, calls, strict=True)):
-        if type(call) is Call:
-            name, _, _, _, arrived, is_logged = job
+    calls: list[Any] = [
+        Call(*job, shared.clock + _EVENTS * position) if isinstance(job[1], bytes) else job  # type: ignore[call-arg]
+        for position, job in enumerate(jobs)
+    ]
+    # One step for all messages, then the next: this order measured a quarter faster.
+    for step in (_decode, _load, _validate, _check, _prepare, _describe, _encode):
+        for position, call in enumerate(calls):
             try:
-                if name in shared.with_events:
-                    call.events = _events(shared, position, call, arrived + offset)
+                if type(call) is Call:
+                    step(call, shared)
             except Exception:  # noqa: BLE001 - the usual path reports it
                 calls[position] = None
-            else:
-                if not is_logged:
-                    unlogged.append(call)
-    task_log.received.log(unlogged)
+    task_log.received.log([call for call in calls if type(call) is Call and not call.is_logged])
     return calls
 
 
-def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[str, str]) -> Call | None:
-    try:
-        properties, text = wire.decode(header, body)
-        payload = loads(
-            text, properties.get("content_type"), properties.get("content_encoding"), shared.accept
-        )
-        delivery_info = {**route, "priority": properties.get("priority"), "redelivered": False}
-        if DELAY.match(route.get("routing_key") or ""):
-            hide_delay(delivery_info)  # a deferred message has no ETA
-        call = Call(properties["application_headers"], payload, delivery_info, properties)
-        check_immediate(call, name)
-        call.attempt = ending.received(call.headers, payload, tracer.node_name(), redelivered=False)
-    except Exception:  # noqa: BLE001 - the usual path reports it
-        return None
-    return call
+def _decode(call: Call, _: Shared) -> None:
+    call.properties, call.body = wire.decode(call.header, call.body)
+    call.headers = call.properties["application_headers"]
 
 
-def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
-    described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
-    described |= call.attempt.to_event()
-    call.secrets = masking.latest[0]
-    published = described.pop("published") or "null"
-    common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
-    clock = shared.clock + _EVENTS * position
-    fields = json.dumps(described)
-    return (
-        f'{common}{clock},"type":"task-received","timestamp":{arrived:.6f},{fields[1:]}',
-        f'{common}{clock + 1},"type":"task-started","timestamp":',
-        f'{common}{clock + 2},"type":"task-succeeded","timestamp":',
-    )
+def _load(call: Call, shared: Shared) -> None:
+    get = call.properties.get
+    call.payload = loads(call.body, get("content_type"), get("content_encoding"), shared.accept)
+    call.delivery_info = {**call.route, "priority": get("priority"), "redelivered": False}
+    if DELAY.match(call.route.get("routing_key") or ""):
+        hide_delay(call.delivery_info)  # a deferred message has no ETA
 
 
-def request_dict(call: Call) -> dict[str, Any]:
-    """Return the fields from which Celery's tracer creates ``task.request``."""
+def _validate(call: Call, _: Shared) -> None:
+    validation.check(call)
+
+
+def _check(call: Call, _: Shared) -> None:
+    check_immediate(call, call.name)
+
+
+def _prepare(call: Call, _: Shared) -> None:
     headers, properties = call.headers, call.properties
-    request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
+    call.attempt = ending.received(headers, call.payload, tracer.node_name(), redelivered=False)
+    call.request = request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
         **headers,
         "properties": properties,
         "reply_to": properties.get("reply_to"),
@@ -318,18 +320,47 @@ def request_dict(call: Call) -> dict[str, Any]:
         custom_properties.unpack(request, headers)
     if priority_order.HEADER in headers:
         priority_order.restore(request, headers)
-    return request
+
+
+def _describe(call: Call, shared: Shared) -> None:
+    if call.name in shared.with_events:
+        call.described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
+        call.secrets = masking.latest[0]
+
+
+def _encode(call: Call, shared: Shared) -> None:
+    if not (described := call.described):
+        return
+    published = described.pop("published") or "null"
+    common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
+    attempt, arrived = call.attempt, time.time() - time.monotonic() + call.arrived
+    own = _attempt_fields(attempt.node, attempt.release, attempt.retries, attempt.links)
+    fields = f'"timestamp":{arrived:.6f},{json.dumps(described)[1:]}'
+    call.events = (
+        f'{common}{call.clock},"type":"task-received",{own}"{State.RECEIVED}"}},{fields}',
+        f'{common}{call.clock + 1},"type":"task-started","timestamp":',
+        f'{common}{call.clock + 2},"type":"task-succeeded",{own}"{State.SUCCESS}"',
+    )
+
+
+@functools.lru_cache
+def _attempt_fields(node: str, release: str, retries: int, links: tuple[Link, ...]) -> str:
+    """Return the JSON text of an event's attempt, up to the value of its state."""
+    own = Attempt(State.RECEIVED, node, release, retries, links=links).to_event()[FIELD]
+    del own["state"]
+    return f'"{FIELD}":{json.dumps(own)[:-1]},"state":'
 
 
 def execute(call: Call) -> tuple[Any, Summary | None]:
     """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
 
-    The summary holds the task's metrics and events. It is None unless the task succeeded.
+    The summary holds the task's metrics and events. It is None unless the task succeeded. With a summary,
+    the result is rarely needed, so it is `runs.packed`.
     """
-    headers, request = call.headers, request_dict(call)
+    headers = call.headers
     call.start(time.time())
     result = runs.in_pool_process(
-        fast_trace_task, headers["task"], headers["id"], request, call.payload, None, None
+        fast_trace_task, call.name, headers["id"], call.request, call.payload, None, None
     )
     failed, _, seconds = result
     if failed or seconds is None:
@@ -338,8 +369,8 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     if call.events:
         succeeded = call.succeeded_event(result, masking.running.get())
         events = f"{call.events[0]},{call.started_event()},{succeeded}"
-    name = headers.get("shadow") or headers["task"]
-    return result, (headers["task"], name, call.attempt.waited, seconds, events, sender_of(headers))
+    name = headers.get("shadow") or call.name
+    return runs.packed(result), (call.name, name, call.attempt.waited, seconds, events, sender_of(headers))
 
 
 class Totals(NamedTuple):
@@ -373,12 +404,11 @@ def total(summaries: list[Summary]) -> Totals:
 
 
 def check_immediate(message: Any, name: str) -> None:
-    """Raise unless ``message`` is a valid call of task ``name`` that needs no special handling.
+    """Raise unless the validated ``message`` is a call of task ``name`` that needs no special handling.
 
     An ETA, an expiry, compression, a time limit, a periodic task and a dict as the body all need special
     handling. Such a message must be decoded by the worker's main process, not by a pool process.
     """
-    validation.check(message)
     get = message.headers.get
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
     if is_special or get(ENTRY) or get("task") != name or isinstance(message.payload, dict):
@@ -387,5 +417,5 @@ def check_immediate(message: Any, name: str) -> None:
             " has an ETA, an expiry, compression, a time limit, a schedule entry, a dict body or an"
             " unexpected task name"
         )
-    if deferral.obstacle(current_app, name, message):
+    if deferral.obstacle(app_or_default(), name, message):
         raise ValueError("no action is needed: the worker's main process may defer this message")

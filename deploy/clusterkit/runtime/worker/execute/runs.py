@@ -39,10 +39,16 @@ class Result(tuple[Any, ...]):  # noqa: SLOT001 - a tuple cannot have a slot
     usage: Usage = Usage()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _result, (tuple(self), *self.usage)
+        return unpacked, packed(self)
 
 
-def _result(values: tuple[Any, ...], *usage: Any) -> Result:
+def packed(result: Result) -> tuple[Any, ...]:
+    """Return the arguments of `unpacked` for ``result``. They are faster to pickle."""
+    return tuple(result), *result.usage
+
+
+def unpacked(values: tuple[Any, ...], *usage: Any) -> Result:
+    """Return Celery's ``values`` with the fields of a `Usage`."""
     result = Result(values)
     result.usage = Usage(*usage)
     return result
@@ -68,7 +74,7 @@ def measured(owns: Literal["process", "thread", ""], trace: Callable[..., Any], 
         raise
     finally:
         log_lines.current.set(None)
-    return _result(
+    return unpacked(
         values, time.monotonic() - started, cpu, memory, log_lines.text(lines) if values[0] else ""
     )
 
@@ -85,7 +91,7 @@ def in_pool_process(trace: Callable[..., Any], name: str, *job: Any) -> Any:
     ):
         info = copy.copy(info)  # a receiver may have kept it
         info.tb = None
-    return _result((result[0], Failure(info), result[2]), *result.usage)
+    return unpacked((result[0], Failure(info), result[2]), *result.usage)
 
 
 @functools.cache
