@@ -342,6 +342,15 @@ PATCHES: Final = (
         evidence=(NOT_A_BUG,),
     ),
     Patch(
+        "worker.tracer:patch_repeated_work",
+        fixes="Each run finds its custom headers anew, and formats the result None like a nested structure.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=("celery.app.task:Context._get_custom_headers", "celery.app.trace:saferepr"),
+        test="test_custom_headers_and_result_texts_equal_those_of_unpatched_celery",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.log_formats:patch_log_formats",
         fixes="Printed text and the lines of ordinary loggers do not name their task.",
         versions="Celery 5.7",

@@ -28,6 +28,7 @@ from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.serialization import decode_properties_basic, loads
 
+from clusterkit.runtime.compat.amqp.properties import decode as decode_usual
 from clusterkit.runtime.contract.headers import UNREADABLE
 
 if TYPE_CHECKING:
@@ -69,6 +70,10 @@ def patch_property_decoding() -> None:
 
 
 def _properties(buffer: Any, offset: int) -> Any:
+    try:
+        return decode_usual(buffer, offset)
+    except Exception:  # noqa: BLE001, S110 - py-amqp decodes the value, or raises the proper error
+        pass
     try:
         return decode_properties_basic(buffer, offset)
     except UnicodeDecodeError:

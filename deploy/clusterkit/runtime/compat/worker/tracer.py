@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from celery import _state
 from celery.app import trace
+from celery.app.task import Context
 from celery.worker.consumer import consumer
 
 from clusterkit.runtime.errors import BadInputError
@@ -39,6 +40,31 @@ def patch_tracer_builder() -> None:
         return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
 
     trace.task_has_custom = task_has_custom
+
+
+def patch_repeated_work() -> None:
+    """Patch the tracer to remember which fields of a request are custom headers, and the text of None."""
+    find_headers, represent = Context._get_custom_headers, trace.saferepr
+    text_of_none = functools.lru_cache(functools.partial(represent, None))
+
+    @functools.lru_cache
+    def custom_names(names: tuple[Any, ...], _attributes: int) -> tuple[Any, ...]:
+        return tuple(find_headers(None, dict.fromkeys(names)) or ())
+
+    @functools.wraps(find_headers)
+    def custom_headers(_: Context, *args: Any, **kwargs: Any) -> dict[Any, Any] | None:
+        fields = dict(*args, **kwargs)
+        # An attribute that the app adds to the class is no longer a header.
+        return {name: fields[name] for name in custom_names(tuple(fields), len(vars(Context)))} or None
+
+    @functools.wraps(represent)
+    def saferepr(value: Any, *args: Any, **options: Any) -> Any:
+        return text_of_none(*args, **options) if value is None else represent(value, *args, **options)
+
+    # A method that the app has replaced may depend on the values.
+    if getattr(find_headers, "__globals__", {}).get("__name__") == Context.__module__:
+        Context._get_custom_headers = custom_headers
+    trace.saferepr = saferepr
 
 
 def replace(  # noqa: PLR0913
