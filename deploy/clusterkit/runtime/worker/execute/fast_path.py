@@ -222,7 +222,8 @@ class Call:
 
     name: str
     header: bytes
-    body: bytes | str
+    body: Any
+    """Bytes, and later their text if they have an encoding."""
     route: dict[str, str]
     arrived: float
     is_logged: bool
