@@ -7,7 +7,7 @@ from amqp import serialization
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from clusterkit.runtime.compat.amqp import properties, wire
+from clusterkit.runtime.compat.amqp import wire
 
 
 def read(frame: bytes) -> dict[str, object]:
@@ -47,7 +47,7 @@ def test_decodes_the_same_properties_as_py_amqp(sent: dict[str, object]) -> None
     frame = b"start" + amqp.Message(b"", **sent)._serialize_properties()
     expected = serialization.decode_properties_basic(frame, 5)
     try:
-        decoded = properties.decode(frame, 5)
+        decoded = wire.decode_usual(frame, 5)
     except UnicodeDecodeError:  # a header's value is not text, which `wire` leaves to py-amqp
         assert any(type(value) is bytes for value in expected[0]["application_headers"].values())
         decoded = wire._properties(frame, 5)
