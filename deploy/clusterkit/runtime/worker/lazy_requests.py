@@ -72,7 +72,7 @@ class LazyRequests:
                 delivery.dispatch()
                 continue
             request, run = object.__new__(LazyRequest), _Run(consumer, delivery, call)
-            object.__setattr__(request, "_run", run)
+            object.__setattr__(request, "lazy_run", run)
             if call.events:
                 run.send(call.events[0])
             state.task_reserved(request)
@@ -83,7 +83,7 @@ class LazyRequest(Request):
     """A request that is not initialized yet. Its first use does that, and changes its class to `Request`."""
 
     def __getattribute__(self, name: str) -> Any:
-        run = object.__getattribute__(self, "_run")
+        run = object.__getattribute__(self, "lazy_run")
         if name in _KNOWN:
             return getattr(run, name)
         if name == "execute_using_pool" and run.id not in state.revoked:
@@ -92,7 +92,7 @@ class LazyRequest(Request):
         return getattr(self, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        object.__getattribute__(self, "_run").build(self)
+        object.__getattribute__(self, "lazy_run").build(self)
         setattr(self, name, value)
 
 
@@ -119,7 +119,7 @@ class _Run:
         delivery, call = self._delivery, self._call
         message = delivery.parse((call.properties, call.payload))
         object.__setattr__(request, "__class__", Request)
-        del request._run  # noqa: SLF001 - this object
+        del request.lazy_run
         self._consumer.fast_path.initialize(request, delivery, message)
         share_request_dict(request, call.request)
         request.attempt, request.secrets = call.attempt, call.secrets
