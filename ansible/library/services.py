@@ -4,7 +4,7 @@
 Writes the services' files and definitions, and ensures that exactly this set is running. Only new, changed
 and removed services are touched, and those that were started with an edited file (`clusterkit_checksums`).
 Fails with a service's log unless it stays up for its `start_seconds`.
-`clusterkit_service_options.SERVICES` describes the options.
+`clusterkit_service_options.SERVICES` describes the options. The action plugin adds `socket` and `queues`.
 
 With systemd, it creates the users and sandboxes the units: a service can write only its own directories,
 cannot gain privileges, and sees no home directories and only its `devices`. With supervisor, it starts

@@ -17,13 +17,15 @@ ANSIBLE = Path(__file__).parents[3] / "ansible"
 #: Stands in for the modules `services` and `service_control`, and writes a marker file for each step.
 #: With `moved`, no node replaces one of the same name, and h1 has a node that left the inventory.
 MODULE = """
+import os, runpy
 from pathlib import Path
-from ansible.plugins.action import ActionBase
 
-class ActionModule(ActionBase):
-    def run(self, tmp=None, task_vars=None):
+real = Path(os.environ["ANSIBLE_CONFIG"]).parent / "plugins/action/services.py"
+
+class ActionModule(runpy.run_path(str(real))["ActionModule"]):
+    def _execute_module(self, module_args, task_vars):
         self._low_level_execute_command("true")  # the host may be unreachable
-        options, host, moved = self._task.args, task_vars["inventory_hostname"], task_vars["moved"]
+        options, host, moved = module_args, task_vars["inventory_hostname"], task_vars["moved"]
         step = options.get("state") or ("started" if options.get("keep_serving") else "removed")
         if (step, host) == (task_vars["failing"], "h2"):
             return {"failed": True, "msg": f"not {step}"}

@@ -1,4 +1,4 @@
-"""A stand-in for `handover_server`, which the Ansible action `service_handover` asks."""
+"""A stand-in for `handover_server`, which the Ansible action `services` asks."""
 
 import contextlib
 import json

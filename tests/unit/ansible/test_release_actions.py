@@ -54,17 +54,21 @@ def test_hosts_that_lack_the_same_wheels_share_one_upload(tmp_path, monkeypatch)
 
 def wait_for(socket, exited=(), **patched):
     """Return the result of a wait for new nodes at `socket`, and the number of its checks over SSH."""
-    kind, services = action_class("service_handover"), {"started": [], "joining": [], "pids": {}}
+    kind = action_class("services")
     kind._wait.__globals__.update(patched)
-    host = action(kind, socket=socket, services=services, queues={})
+    host = action(kind, socket=socket, queues={})
+    applied = {"changed": True, "started": ["worker-a"], "joining": [], "pids": {}}
+    host._execute_module, host._remove_tmp_path = mock.Mock(return_value=applied), mock.Mock()
     host._exited = mock.Mock(return_value=list(exited))
-    return host._wait("h1"), host._exited.call_count
+    result = host.run(task_vars={"inventory_hostname": "h1"})
+    assert result.items() >= applied.items(), "the rescue tasks need it"
+    return result, host._exited.call_count
 
 
 def test_a_slow_start_is_checked_ever_less_often_over_ssh():
     with readiness.answering(lambda _: time.sleep(1) or ("", "")) as socket:
         result, checks = wait_for(socket, _INTERVAL=0.01)
-    assert result == ("", [], [])
+    assert not result.get("failed")
     assert 0 < checks <= 15, "even if the reply took five minutes"
 
 
@@ -72,15 +76,24 @@ def test_a_node_that_exits_between_two_checks_does_not_pass():
     clock = mock.Mock(**{"monotonic.side_effect": itertools.count(step=5)})
     with readiness.answering(lambda _: ("", "")) as socket:
         result, _ = wait_for(socket, ["worker-cpu.b"], time=clock)
-    assert result[0] == "worker-cpu.b exited during start-up"
+    assert result["msg"] == "worker-cpu.b exited during start-up"
 
 
-def test_a_refusal_names_its_services():
+def test_a_refusal_names_the_first_service():
     with readiness.answering(lambda _: ("worker-a\nworker-b\n", "too slow\n")) as socket:
-        assert wait_for(socket)[0] == ("too slow", ["worker-a", "worker-b"], [])
+        result, _ = wait_for(socket)
+    assert (result["failed"], result["msg"], result["service"]) == (True, "too slow", "worker-a")
+
+
+def test_nothing_is_asked_after_the_playbook_was_stopped():
+    reply = mock.Mock(return_value=("", ""))
+    with readiness.answering(reply) as socket:
+        result, _ = wait_for(socket, os=mock.Mock(**{"getppid.side_effect": [2, 1]}))
+    assert result["msg"] == "the playbook was stopped"
+    assert not reply.called
 
 
 def test_new_nodes_do_not_pass_if_the_command_has_died():
     with readiness.answering(lambda _: None) as socket:
-        assert "did not answer" in wait_for(socket)[0][0]
-    assert "did not answer" in wait_for(socket)[0][0]
+        assert "did not answer" in wait_for(socket)[0]["msg"]
+    assert "did not answer" in wait_for(socket)[0]["msg"]

@@ -3,20 +3,15 @@
 # All hosts of a batch switch, or none: with any_errors_fatal, one host's failure runs the rescue on every host.
 - name: Start new worker nodes beside the ones they replace
   block:
-    - name: Run the worker nodes
+    - name: Run the worker nodes, and wait until new ones pass their checks
       services:
         keep_serving: "{{ worker_wait }}"
         stop_first: "{{ cluster_stop_first | default([]) }}"
         wait: "{{ worker_wait }}"
+        socket: "{{ cluster_handover if worker_wait and not ansible_check_mode else '' }}"
+        queues: "{{ worker_data.queues }}"
       args: "{{ worker_data.service_set }}"
       register: __worker_applied
-
-    - name: Wait until the new nodes are ready and pass the canary check
-      service_handover:
-        socket: "{{ cluster_handover }}"
-        services: "{{ __worker_applied }}"
-        queues: "{{ worker_data.queues }}"
-      when: worker_wait and (__worker_applied.joining or __worker_applied.started) | length > 0 and not ansible_check_mode
   rescue:
     # A node that failed to start has already been removed. `ansible_failed_result` is set only on a host that failed.
     - name: Remove the new nodes

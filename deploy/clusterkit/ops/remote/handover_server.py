@@ -1,7 +1,7 @@
 """Run the readiness check of new workers (module `handover`) in this process, on Ansible's request.
 
 As a separate command, the check would import Celery again for each host, at 0.6 s of CPU time. A deployment
-imports Celery anyway, so the Ansible action `service_handover` calls this process through a socket.
+imports Celery anyway, so the Ansible action `services` calls this process through a socket.
 """
 
 from __future__ import annotations

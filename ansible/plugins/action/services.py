@@ -1,7 +1,7 @@
-"""Ansible action: wait until newly started services are ready, by asking the clusterkit command.
+"""Ansible action: run the `services` module, then wait until the clusterkit command accepts the new services.
 
 The task fails with the reasons in the command's reply, and fails early if a service exits on the host.
-Unlike a task delegated to localhost, this action never uses `become`, so it needs no local root access.
+A task of its own for the wait would cost the control machine another process for each host.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from ansible.plugins.action import ActionBase
 _INTERVAL = 4.0
 # The same for the services, at most. Each check is an SSH command, so the interval doubles up to this.
 _MAX_INTERVAL = 16.0
+_STOPPED = "the playbook was stopped"
 _NO_REPLY = "the clusterkit command did not answer the readiness check"
 
 
@@ -35,32 +36,40 @@ def _reply(server: socket.socket) -> tuple[list[str], str]:
 
 
 class ActionModule(ActionBase):
-    """Waits for new services to become ready, by asking `clusterkit.ops.remote.handover_server` at `socket`.
+    """Runs the module. With `socket`, also asks `clusterkit.ops.remote.handover_server` at that path.
 
-    `services` is the result of the module `services`, and `queues` has the queues of each worker node. The
-    reply names the services that are not ready. The first name is returned as `service`.
-    `exited` lists the services whose process has exited.
+    `queues` has the queues of each worker node. The reply names the services that are not ready. The first
+    name is returned as `service`. `exited` lists the services whose process has exited.
     """
 
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Return a failed result if the new services do not become ready. Changes nothing on the host."""
+        """Return the module's result, marked as failed if the new services do not become ready."""
         result: dict[str, Any] = super().run(tmp, task_vars)
-        failure, services, exited = self._wait((task_vars or {})["inventory_hostname"])
-        if failure:
-            result.update(failed=True, msg=failure, service=next(iter(services), ""), exited=exited)
-        return {**result, "changed": False}
+        arguments, playbook = dict(self._task.args), os.getppid()
+        path, queues = arguments.pop("socket", ""), arguments.pop("queues", {})
+        result |= self._execute_module(module_args=arguments, task_vars=task_vars)
+        self._remove_tmp_path(self._connection._shell.tmpdir)  # noqa: SLF001 - as Ansible's do
+        if path and not result.get("failed") and (result["joining"] or result["started"]):
+            host = (task_vars or {})["inventory_hostname"]
+            failure, services, exited = self._wait(path, host, queues, result, playbook)
+            if failure:
+                result.update(failed=True, msg=failure, service=next(iter(services), ""), exited=exited)
+        return result
 
-    def _wait(self, host: str) -> tuple[str, list[str], list[str]]:
+    def _wait(
+        self, path: str, host: str, queues: dict[str, list[str]], applied: dict[str, Any], playbook: int
+    ) -> tuple[str, list[str], list[str]]:
         """Return the failure message (empty on success), the failed services, and those that exited."""
-        options, playbook = self._task.args, os.getppid()
+        if os.getppid() != playbook:  # Ctrl-C kills the playbook, but not this fork
+            return _STOPPED, [], []
         # A node that was down may also take over a queue.
-        started = [{"name": name, "replaces": ""} for name in options["services"]["started"]]
-        unverified = [*options["services"]["joining"], *started]
+        started = [{"name": name, "replaces": ""} for name in applied["started"]]
+        unverified = [*applied["joining"], *started]
         interval, checked = _INTERVAL, time.monotonic()
-        request = [host, json.dumps(unverified), json.dumps(options["queues"])]
+        request = [host, json.dumps(unverified), json.dumps(queues)]
         with socket.socket(socket.AF_UNIX) as server:  # closing it cancels the check
             try:
-                server.connect(options["socket"])
+                server.connect(path)
                 server.sendall(json.dumps(request).encode() + b"\n")
             except OSError as error:
                 return f"{_NO_REPLY}: {error}", [], []
@@ -69,21 +78,20 @@ class ActionModule(ActionBase):
                     services, failure = _reply(server)
                     # A service that has exited since the last check must neither pass nor count as slow.
                     is_fresh = not failure and time.monotonic() - checked < _INTERVAL
-                    if is_fresh or not (exited := self._exited()):
+                    if is_fresh or not (exited := self._exited(applied)):
                         return failure, services, []
                 else:
-                    if os.getppid() != playbook:  # Ctrl-C kills the playbook, but not this fork
-                        return "the playbook was stopped", [], []
+                    if os.getppid() != playbook:
+                        return _STOPPED, [], []
                     if time.monotonic() - checked < interval:
                         continue
                     interval, checked = min(2 * interval, _MAX_INTERVAL), time.monotonic()
-                    if not (exited := self._exited()):
+                    if not (exited := self._exited(applied)):
                         continue
                 return f"{', '.join(exited)} exited during start-up", exited, exited
 
-    def _exited(self) -> list[str]:
+    def _exited(self, applied: dict[str, Any]) -> list[str]:
         """Return the services whose main process has exited. Ignores connection failures."""
-        applied = self._task.args["services"]
         new = {*applied["started"], *(slot["name"] for slot in applied["joining"])}
         pids = {name: str(int(pid)) for name, pid in applied["pids"].items() if name in new}
         # Not a module, which would compete with the starting services for CPU.
