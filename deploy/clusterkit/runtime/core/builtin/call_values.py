@@ -14,8 +14,12 @@ import os
 import pickle
 import sys
 from collections import Counter, OrderedDict
+from datetime import date, datetime, time
+from decimal import Decimal
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from kombu.utils import json as kombu_json
 
@@ -32,7 +36,11 @@ if TYPE_CHECKING:
 #: Types that JSON returns unchanged.
 _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 _TEXT: Final = frozenset({str})
+#: JSON and kombu encode a subclass of one of these as that type. `datetime` is a subclass of `date`.
+_BASES: Final = (str, int, float, list, tuple, dict, bytes, datetime, date, time, Decimal, UUID)
 _TUPLE: Final = "clusterkit.tuple"
+#: A `datetime` with a named time zone, of which kombu keeps only the current offset.
+_ZONED: Final = "clusterkit.zoned"
 #: The mappings that are sent as a list of pairs, with their `__type__`.
 _MAPPINGS: Final[dict[type, str]] = {
     dict: "clusterkit.dict",
@@ -41,6 +49,7 @@ _MAPPINGS: Final[dict[type, str]] = {
 }
 _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
     _TUPLE: tuple,
+    _ZONED: lambda parts: parts[0].replace(tzinfo=ZoneInfo(parts[1]), fold=parts[2]),
     numpy_values.MARKER: numpy_values.decode,
     **{marker: lambda pairs, kind=kind: kind(dict(pairs)) for kind, marker in _MAPPINGS.items()},  # type: ignore[misc]
 }
@@ -211,10 +220,17 @@ def _tagged(value: Any, of_numpy: Callable[[Any], Any]) -> Any:
         return {"__type__": _MAPPINGS[kind], "__value__": _tagged([*map(list, value.items())], of_numpy)}
     if numpy_values.is_value(value):
         return {"__type__": numpy_values.MARKER, "__value__": of_numpy(value)}
-    for base in (str, int, float, list, tuple, dict):
-        if issubclass(kind, base):
-            raise TypeError(f"{kind.__name__} would arrive as a plain {base.__name__}, so convert it first")
-    return value  # kombu encodes or refuses it
+    return _for_kombu(value)
+
+
+def _for_kombu(value: Any) -> Any:
+    """Return a ``value`` that kombu encodes without a change, or refuses."""
+    kind = type(value)
+    if kind is datetime and isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        return {"__type__": _ZONED, "__value__": [value.replace(tzinfo=None), value.tzinfo.key, value.fold]}
+    if (base := next((base for base in _BASES if issubclass(kind, base)), kind)) is not kind:
+        raise TypeError(f"{kind.__name__} would arrive as a plain {base.__name__}, so convert it first")
+    return value
 
 
 def _untagged(attached: attachments.Reader | None, fields: dict[str, Any]) -> Any:

@@ -7,8 +7,11 @@ import enum
 import json
 import sys
 from collections import Counter, OrderedDict, defaultdict
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from typing import Any, NamedTuple
 from unittest import mock
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pytest
@@ -131,6 +134,9 @@ class Point(NamedTuple):
     "value",
     [
         Point(1),
+        type("Timestamp", (datetime,), {})(2027, 1, 5),
+        type("Day", (date,), {})(2027, 1, 5),
+        type("Price", (Decimal,), {})("0.5"),
         defaultdict(list),
         enum.IntEnum("Size", "small").small,
         {Point(1): 2},
@@ -144,6 +150,12 @@ def test_refuses_what_json_would_change(value: Any) -> None:
     for encode in (calls.check_json, calls.to_json):
         with pytest.raises(BadInputError, match="convert it"):
             encode([[value]])
+
+
+def test_times_keep_their_types_and_zones() -> None:
+    repeated_hour = datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
+    values = [repeated_hour, {repeated_hour.astimezone(UTC): date(2027, 1, 5)}, Decimal("0.50")]
+    assert repr(decoded(EXACT.encode(values))) == repr(values)
 
 
 def test_refuses_a_cycle() -> None:
