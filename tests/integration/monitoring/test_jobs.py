@@ -152,6 +152,7 @@ def test_flower_revokes_the_matches_that_it_has_counted_and_then_the_whole_job(
             browser.assert_refused(web, "tasks?job=nightly.prices", all="yes", revoke="")
         said = press(page, "Revoke: nightly.prices", "Revoke")
         assert said.startswith("Done. Job nightly.prices: 69 revoked, and will not start.")
+        assert "Another 1 had ended or been revoked earlier." in said
         browser.check_layout(page, "jobs-revoked")
         assert all(revokes.has(store, [result.id]) for result in job)
     assert revoke(cluster, "JOB=nightly.prices")["result"] == "already so"

@@ -56,7 +56,7 @@ _WORDS: Final = {
     Outcome.ALREADY: ("already revoked", "already revoked"),
     Outcome.LATE: ("finished before the revoke", "finished before it could be terminated"),
     Outcome.PARTLY: (
-        "revoked, but already running; only Terminate stops a running task",
+        "revoked, but already running; to stop a running task, terminate it",
         "revoked, but not seen to end; the threads and solo pools cannot terminate a task",
     ),
 }
@@ -135,6 +135,8 @@ class Revoker:
             reporter.add(task_id, effect)
         counts = Counter(outcomes.values())
         outcome, message = Outcome.of_parts(counts), self._sentence(target, counts)
+        if target.words and needless and unfinished:
+            message += f" Another {len(needless):,} had ended or been revoked earlier."
         if silent := [doubt for doubt in doubts if doubt != running.NO_REPORTS]:
             outcome = Outcome.PARTLY if outcome is Outcome.DONE else outcome
             message += f" Some may still run, because {'; '.join(silent)}."
