@@ -55,7 +55,8 @@ def run(cluster: Cluster, name: str, command: list[str], report: Callable[[str],
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     prefix = _python_environment(cluster, source)
     variables["PATH"] = os.pathsep.join([str(prefix / "bin"), *os.get_exec_path()])
-    report(f"producer  {name} of cluster {cluster.name}, with the packages in {prefix}")
+    packages = "" if os.sep in command[0] else f", with the packages in {prefix}"  # a path ignores PATH
+    report(f"producer  {name} of cluster {cluster.name}{packages}")
     # With its full path, a program of the release keeps the release from being pruned.
     program = shutil.which(command[0], path=variables["PATH"]) or command[0]
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, which the command would inherit

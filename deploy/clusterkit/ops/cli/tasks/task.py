@@ -298,7 +298,7 @@ def _print_attempts(task: Description) -> None:
             _print_lines(textwrap.indent(block.expandtabs(), " " * 11))
     _print_lines(task.get("short_traceback") or "")
     if task["attempts"] and task.get("log_command"):
-        print_line(f"whole log  {readable(task['log_command'])}")
+        print_line(f"whole log  {readable(task['log_command'])}  # not masked")
 
 
 def _print(task: Description) -> None:
