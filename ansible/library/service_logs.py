@@ -51,7 +51,8 @@ def main() -> None:
     files = {path.stem: FileLog(path) for path in Path(options["log_directory"]).glob("*.log")}
     known = sorted(files)
     if options["backend"] == "systemd":
-        known = sorted(journal_services() if options["task_id"] else installed_units())
+        # The journal's list has the removed services, but can be incomplete after a power cut.
+        known = sorted({*installed_units(), *(journal_services() if options["task_id"] else ())})
     logs = []
     for service in known:
         if not options["services"] or {service, base(service)}.intersection(options["services"]):

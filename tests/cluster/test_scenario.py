@@ -433,7 +433,8 @@ def completions(cluster: LabCluster, results: list[AsyncResult]) -> Counter[int]
     """Return a histogram of how often each task succeeded, according to the workers' logs."""
     succeeded: Counter[str] = Counter()
     for host in cluster.model.group("workers"):
-        log = cluster.on(host, "journalctl --namespace=clusterkit --boot --unit 'clusterkit-worker-*'")
+        # No pattern of units: after a power cut, journalctl may not find those that match.
+        log = cluster.on(host, "journalctl --namespace=clusterkit --boot --output=cat --all")
         succeeded.update(re.findall(r"\[([0-9a-f-]{36})\] succeeded", log))
     return Counter(succeeded[result.id] for result in results)
 
