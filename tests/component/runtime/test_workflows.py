@@ -11,6 +11,7 @@ from celery import Celery
 from celery.concurrency import solo
 
 from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.worker.consumer import Consumer
@@ -38,7 +39,10 @@ class Worker:
     def drain(self, waiting: list[frames.Captured]) -> None:
         dice = random.Random(workflows.SEED)  # noqa: S311 - not for security
         while waiting:
-            content = waiting.pop(dice.randrange(len(waiting))).content
+            message = waiting.pop(dice.randrange(len(waiting)))
+            if message.routing_key == REVOKES:  # a command, whose sender has stored the revoke
+                continue
+            content = message.content
             self.node.receive(Fuzzed(content.properties["application_headers"], content.body.encode()))
             assert self.node.outcome(self.node.number) == "ack"
 
