@@ -436,7 +436,8 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
         commands.put(FAILED, id="c", **{SENT: None})
     commands.faults.tap.events.clear()
     done = dead_letters.replay(commands.model, Selection(source=FAILURES), report=print)
-    assert (done.number, done.succeeded, commands.faults.tap.settled.count("ack")) == (7, 1, 8)
+    assert (done.number, done.duplicates, done.succeeded) == (6, 1, 1)
+    assert commands.faults.tap.settled.count("ack") == 8
     copies = iter(lambda: commands.faults.channel.basic_get(QUEUE, no_ack=True), None)
     assert [duplicate.headers["id"] for duplicate in copies] == [worker.id, *"aabcc"]
 
