@@ -1,10 +1,10 @@
 """Measure what the release of one changed line costs, in paired runs on labs: `make bench-release`.
 
 `wheel` compares an app that has a large wheel with the same app without it. `hosts` compares this checkout
-with another one on many worker hosts. The two use one lab in turn, each with its own copy of the state.
+with another one on many worker hosts. One uses the lab after the other, each with its own copy of the state.
 
 With `--keep`, the lab of `hosts` is stopped between runs. `--repeats 0` only sets it up or updates it, which
-needs no quiet machine. Nor does the count of control messages, for which `--repeats 2` is enough.
+needs no quiet machine. Nor does the count of control messages, for which `--repeats 1` is enough.
 """
 
 from __future__ import annotations
@@ -220,12 +220,17 @@ def many_hosts(top: Path, against: Path, workers: int, repeats: int) -> None:
     this = replace(other, folder=other.folder.with_name("this"), kit=ROOT)
     try:
         _set_up(other, this, workers, update=not repeats)
-        pairs = list(_pairs(this, other, repeats))
+        own = list(_releases(this, repeats))
+        if own:
+            _use_state_of(other)
+            _run_in(_containers(other), _OPEN_RELEASES)
+            other.release()  # not counted: replacing another version's nodes is a downgrade or an upgrade
+        pairs = list(zip(own, _releases(other, repeats), strict=True))
     finally:
         if containers := _containers(other):
             images.docker("stop", *containers, deadline=_BOOT_TIMEOUT)
     if pairs:
-        ratio = statistics.median(pair[this].cpu / pair[other].cpu for pair in pairs)
+        ratio = statistics.median(ours.cpu / theirs.cpu for ours, theirs in pairs)
         _CONSOLE.print(f"on {workers} worker hosts: {ratio:.2f} of the other checkout's CPU time")
 
 
@@ -246,22 +251,14 @@ def _set_up(other: Project, this: Project, workers: int, *, update: bool) -> Non
     this.update()
 
 
-def _pairs(this: Project, other: Project, repeats: int) -> Iterator[dict[Project, Cost]]:
-    """Yield the costs of each pair of releases, and print the copies of control messages."""
-    last = this
+def _releases(project: Project, repeats: int) -> Iterator[Cost]:
+    """Yield the cost of each release, and print the copies of control messages of the first."""
     for turn in range(repeats):
-        costs = {}
-        for project in _in_turn(turn, this, other):
-            _use_state_of(project)
-            if project == other and last != other:
-                _run_in(_containers(other), _OPEN_RELEASES)
-            # Only if it replaces its own nodes, because older nodes need broadcasts. Once is enough.
-            before = _settled_copies(project) if project == last and turn in {0, 1} else None
-            costs[project], last = project.release(), project
-            if before is not None:
-                copies = _settled_copies(project) - before
-                _CONSOLE.print(f"{project.folder.name}: {copies} copies of control messages")
-        yield costs
+        before = None if turn else _settled_copies(project)
+        yield project.release()
+        if before is not None:
+            copies = _settled_copies(project) - before
+            _CONSOLE.print(f"{project.folder.name}: {copies} copies of control messages")
 
 
 def _settled_copies(project: Project) -> int:
