@@ -343,7 +343,7 @@ PATCHES: Final = (
     ),
     Patch(
         "worker.tracer:patch_repeated_work",
-        fixes="Each run finds its custom headers anew, and formats the result None like a nested structure.",
+        fixes="Each run recomputes its custom headers, and formats the result None like a nested structure.",
         versions="Celery 5.7",
         roles=Role.CONSUMER,
         requires=("celery.app.task:Context._get_custom_headers", "celery.app.trace:saferepr"),
