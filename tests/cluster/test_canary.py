@@ -221,6 +221,7 @@ def test_ctrl_c_under_load_withdraws_the_canary(site: Site) -> None:
     site.cluster.healthy()
 
 
+@pytest.mark.parametrize("site", ["three_hosts"], indirect=True)
 def test_renamed_parameter_is_refused_while_calls_wait(site: Site) -> None:
     cluster, before, app = site.cluster, site.workers(), site.cluster.producer()
     site.write("renamed", replaced={WORK: site.replaced.get(WORK, WORK).replace("seconds", "duration")})

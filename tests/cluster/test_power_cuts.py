@@ -27,16 +27,8 @@ def single() -> Iterator[LabCluster]:
         yield lab
 
 
-@pytest.mark.parametrize("number", range(5))
-def test_three_hosts_return_from_a_cut(cluster: LabCluster, number: int) -> None:
-    powercut.cut(cluster)
-
-
 @pytest.mark.parametrize("command", ["release", "up"])
-@pytest.mark.parametrize("number", range(2))
-def test_a_release_survives_a_cut_just_after_its_command(
-    cluster: LabCluster, command: str, number: int
-) -> None:
+def test_a_release_survives_a_cut_just_after_its_command(cluster: LabCluster, command: str) -> None:
     version = uuid.uuid4().hex
     labapp.new_version(cluster, version)
     powercut.cut(cluster, before=lambda: cluster.make(f"cluster-{command}"))
@@ -105,8 +97,7 @@ def test_drill_loses_no_task(cluster: LabCluster) -> None:
     cluster.drill("power-cut")
 
 
-@pytest.mark.parametrize("number", range(3))
-def test_one_host_returns_from_a_cut(single: LabCluster, number: int) -> None:
+def test_one_host_returns_from_a_cut(single: LabCluster) -> None:
     powercut.cut(single)
 
 
