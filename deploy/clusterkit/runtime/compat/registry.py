@@ -351,6 +351,19 @@ PATCHES: Final = (
         evidence=(NOT_A_BUG,),
     ),
     Patch(
+        "worker.tracer:patch_local_stacks",
+        fixes="Each access to the current task or request raises and catches an exception.",
+        versions="Celery 5.7",
+        roles=Role.CONSUMER,
+        requires=(
+            "celery.utils.threads:_LocalStack.push(self, obj)",
+            *(f"celery.utils.threads:_LocalStack.{name}" for name in ("pop(self)", "top", "__len__")),
+            *(f"celery.utils.threads:Local.{name}" for name in ("__storage__", "__ident_func__")),
+        ),
+        test="test_task_stacks_behave_like_those_of_unpatched_celery",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "worker.log_formats:patch_log_formats",
         fixes="Printed text and the lines of ordinary loggers do not name their task.",
         versions="Celery 5.7",

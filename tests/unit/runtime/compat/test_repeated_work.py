@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import random
+import runpy
 from typing import Any
 
 import pytest
 from celery.app import trace
 from celery.app.task import Context
+from celery.utils import threads
 
 from clusterkit.runtime.compat.worker import tracer
 
@@ -52,3 +55,18 @@ def test_the_apps_own_search_for_headers_is_kept(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Context, "_get_custom_headers", lambda _, fields: {"copy": fields["id"]})
     tracer.patch_repeated_work()
     assert Context({"id": "1"}).headers == {"copy": "1"}
+
+
+def test_task_stacks_behave_like_those_of_unpatched_celery() -> None:
+    tracer.patch_local_stacks()
+    stacks = threads.LocalStack(), runpy.run_path(threads.__file__, run_name=threads.__name__)["LocalStack"]()
+    choices, thread = random.Random(1), 0  # noqa: S311 - seeded
+    for stack in stacks:
+        stack.__ident_func__ = lambda: thread
+    for item in range(1_000):
+        thread, is_push = choices.randrange(3), choices.random() < 0.4
+        patched, stock = (
+            (stack.push(item) if is_push else stack.pop(), stack.top, len(stack), dict(stack._local))
+            for stack in stacks
+        )
+        assert patched == stock

@@ -17,6 +17,7 @@ from typing import Any, Final
 from celery import _state
 from celery.app import trace
 from celery.app.task import Context
+from celery.utils.threads import _LocalStack
 from celery.worker.consumer import consumer
 
 from clusterkit.runtime.errors import BadInputError
@@ -65,6 +66,34 @@ def patch_repeated_work() -> None:
     if getattr(find_headers, "__globals__", {}).get("__name__") == Context.__module__:
         Context._get_custom_headers = custom_headers
     trace.saferepr = saferepr
+
+
+def patch_local_stacks() -> None:
+    """Patch the stacks of the current task and request to use their storage directly.
+
+    Celery reaches it through ``__getattr__``, so each access raises and catches an exception.
+    """
+
+    def push(self: Any, item: Any) -> list[Any]:
+        local = self._local
+        stack: list[Any] = local.__storage__.setdefault(local.__ident_func__(), {}).setdefault("stack", [])
+        stack.append(item)
+        return stack
+
+    def items(self: Any) -> Any:
+        local = self._local
+        return local.__storage__.get(local.__ident_func__(), {}).get("stack", [])
+
+    def pop(self: Any) -> Any:
+        stack = items(self)
+        if len(stack) == 1:  # the storage must not outlive its thread or greenlet
+            self._local.__release_local__()
+            return stack[0]
+        return stack.pop() if stack else None
+
+    _LocalStack.push, _LocalStack.pop = push, pop
+    _LocalStack.top = property(lambda self: stack[-1] if (stack := items(self)) else None)
+    _LocalStack.__len__ = lambda self: len(items(self))
 
 
 def replace(  # noqa: PLR0913
