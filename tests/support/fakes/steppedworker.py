@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlsplit
 
 from celery import Celery
 from celery.app import trace
@@ -50,7 +51,7 @@ class KeywordError(Exception):
         super().__init__(status)
 
 
-def step(folder: str, name: str, action: str) -> None:
+def step(folder: str, name: str, action: str) -> str | None:
     with Path(folder, "runs").open("a", encoding="utf-8") as file:
         file.write(f"{name}\n")
     while action == "block" and not Path(folder, f"release-{name}").exists():
@@ -74,6 +75,7 @@ def step(folder: str, name: str, action: str) -> None:
     }
     if action in errors:
         raise errors[action]
+    return urlsplit(action).password
 
 
 class Worker(Node):
@@ -124,6 +126,8 @@ class Worker(Node):
             headers |= {"group": "group", "group_index": 0}
         if name.startswith("periodic"):
             headers[ENTRY] = "nightly"
+        if name.startswith("login"):
+            action = f"db://app:password-of-{name}@host"
         if action == "own limit":
             headers["timelimit"] = [50, None]
         return Fuzzed(headers, json.dumps([[str(self.folder), name, action], {}, {}]).encode())

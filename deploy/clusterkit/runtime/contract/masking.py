@@ -80,7 +80,7 @@ _tasks: dict[str, Any] = {}
 #: The searched messages whose secrets a request or a running task still refers to.
 _received: Final[WeakValueDictionary[tuple[int, ...], _OfMessage]] = WeakValueDictionary()
 #: Keeps the latest of them until its request or its task refers to it.
-latest: Final[list[Secrets]] = [NO_SECRETS]
+_latest: Final[list[Secrets]] = [NO_SECRETS]
 
 
 def declare(tasks: Mapping[str, Any]) -> None:
@@ -176,7 +176,7 @@ def secrets(headers: Any, body: Any) -> Secrets:
     found = _OfMessage(values)
     if all(isinstance(value, str) for value in own):
         found.headers = own
-        _received[key] = latest[0] = found
+        _received[key] = _latest[0] = found
     return found
 
 

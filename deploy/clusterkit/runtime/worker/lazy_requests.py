@@ -17,7 +17,6 @@ from celery.app.trace import fast_trace_task
 from celery.worker import state
 
 from clusterkit.runtime.compat.worker.request import share_request_dict
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.worker.execute import fast_path, runs
 from clusterkit.runtime.worker.lifecycle import Request
@@ -108,7 +107,6 @@ class _Run:
         self._sender = sender_of(call.headers)
         self.id, self.name = call.headers["id"], call.headers.get("shadow") or delivery.type
         self.type, self.task, self.delivery_info = delivery.type, delivery.task, call.delivery_info
-        call.secrets = masking.secrets(call.headers, call.payload)  # the task may change the body
 
     def send(self, event: str) -> None:
         if dispatcher := self._consumer.event_dispatcher:
@@ -146,7 +144,7 @@ class _Run:
         counters.started(self.type, call.attempt.waited, redelivered=False)
         counters.sent_by(self._sender, self.type, "started")
         if call.events:
-            self.send(call.started_event())
+            self.send(fast_path.started_event(call.events, self.time_start))
 
     def _finish(self, request: Any, outcome: Any) -> bool:
         """Acknowledge and report a success. Return False, and do nothing, if the request must do that."""
@@ -158,5 +156,5 @@ class _Run:
         counters.succeeded(self.type, outcome[2])
         counters.sent_by(self._sender, self.type, "succeeded")
         if self._call.events:
-            self.send(self._call.succeeded_event(outcome, self._call.secrets))
+            self.send(fast_path.succeeded_event(self._call.ended(outcome, self._call.secrets)))
         return True

@@ -133,6 +133,17 @@ class Lifecycle(BaseConsumer):
         described = notices.described(message.headers, route.get("routing_key"), message.payload)
         return described | attempt.to_event() | {"uuid": message.headers.get("id")}
 
+    def request_options(self, message: Message) -> dict[str, Any]:
+        """Return the arguments that connect a ``Request`` for ``message`` to this consumer."""
+        return {
+            "on_ack": functools.partial(self.call_soon, message.ack_log_error),
+            "on_reject": functools.partial(self.call_soon, message.reject_log_error),
+            "app": self.app,
+            "hostname": self.hostname,
+            "eventer": self.event_dispatcher,
+            "connection_errors": self.connection_errors,
+        }
+
     def _defers(self, message: Message) -> bool:
         """Defer ``message`` and return True if only another release can run it."""
         fields, body = message.headers, message.payload
@@ -144,17 +155,12 @@ class Lifecycle(BaseConsumer):
             fields, body = body | fields, ((), {}, body)
         request = Request(
             message,
-            on_ack=functools.partial(self.call_soon, message.ack_log_error),
-            on_reject=functools.partial(self.call_soon, message.reject_log_error),
-            app=self.app,
-            hostname=self.hostname,
-            eventer=self.event_dispatcher,
             # A request needs a task, if only to store that the message has expired.
             task=self.app.tasks.get(name) or self.app.tasks["celery.accumulate"],
-            connection_errors=self.connection_errors,
             headers=fields,
             body=body,
             decoded=True,
+            **self.request_options(message),
         )
         request.defer_ack = self.defer_ack
         request.obstacle = reason

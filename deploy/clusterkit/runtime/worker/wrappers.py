@@ -129,10 +129,11 @@ def _notify_watchdog(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _note_secrets(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-    """Find the secrets in the arguments before the task can change them."""
+    """Find the secrets in the arguments before the task can change them, unless the fast path has."""
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        masking.running.set(masking.secrets(request or {}, (args, kwargs)))
+        found = request.pop(masking.Secrets, None) if request else None
+        masking.running.set(masking.secrets(request or {}, (args, kwargs)) if found is None else found)
         return run(uuid, args, kwargs, request)
 
     return trace

@@ -52,9 +52,12 @@ _resolved: Final = functools.cache(symbol_by_name)
 #: The events of a successful task: received, started and succeeded.
 _EVENTS: Final = 3
 
+#: What completes the events of a success: `Call.events`, the Unix times of its start and its end, its seconds
+#: from publish to start, its CPU time, its memory, its masked result, and its run time.
+Ended = tuple[tuple[str, ...], float, float, float | None, float | None, int | None, str, float]
 #: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
-#: its run time in seconds, its events as JSON, and `sender_of` its message.
-Summary = tuple[str, str, float | None, float, str, str | None]
+#: its run time in seconds, the values of its events if it sends any, and `sender_of` its message.
+Summary = tuple[str, str, float | None, float, Ended | None, str | None]
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -70,6 +73,8 @@ class _Consumer(Connected, PoolOwner, Protocol):
     def has_custom_handler(self) -> bool: ...
 
     def defer_ack(self, message: Any) -> bool: ...
+
+    def request_options(self, message: Any) -> dict[str, Any]: ...
 
 
 class FastPath(dict[str, Any]):
@@ -146,17 +151,8 @@ class FastPath(dict[str, Any]):
     def initialize(self, request: Any, delivery: wire.Delivery, message: Any) -> None:
         """Initialize the new ``request`` with ``message``, which takes the place of ``delivery``."""
         consumer = self._consumer
-        request.__init__(
-            message,
-            on_ack=functools.partial(consumer.call_soon, message.ack_log_error),
-            on_reject=functools.partial(consumer.call_soon, message.reject_log_error),
-            app=consumer.app,
-            hostname=consumer.hostname,
-            eventer=consumer.event_dispatcher,
-            task=delivery.task,
-            connection_errors=consumer.connection_errors,
-            utc=consumer.app.uses_utc_timezone(),
-        )
+        options = consumer.request_options(message)
+        request.__init__(message, task=delivery.task, utc=consumer.app.uses_utc_timezone(), **options)
         delivery.replace_with(message)
         request.defer_ack = consumer.defer_ack
 
@@ -234,14 +230,14 @@ class Call:
     delivery_info: dict[str, Any] = field(init=False)
     properties: dict[str, Any] = field(init=False)
     attempt: Attempt = field(init=False)
-    request: dict[str, Any] = field(init=False)
+    request: dict[Any, Any] = field(init=False)
     """The fields from which Celery's tracer creates ``task.request``."""
     described: dict[str, Any] | None = None
     """The fields of `task-received`, if the task sends events."""
     events: tuple[str, ...] = ()
     """The JSON text of the task's events, up to the values that are known only after it has started."""
     secrets: masking.Secrets = masking.NO_SECRETS
-    """Kept from the search for the events, so that the task does not repeat that search."""
+    """Those of the arguments, before the task can change them."""
 
     def start(self, now: float) -> None:
         """Record that the task starts at the Unix time ``now``."""
@@ -249,19 +245,27 @@ class Call:
         attempt.started = now
         attempt.waited = None if attempt.sent is None else max(now - attempt.sent, 0.0)
 
-    def started_event(self) -> str:
-        """Return the event `task-started` as JSON."""
-        return f"{self.events[1]}{self.attempt.started:.6f}}}"
+    def ended(self, result: runs.Result, secrets: masking.Secrets) -> Ended:
+        """Return the values for the events of a task that has just succeeded, with ``secrets`` masked."""
+        attempt, usage, text = self.attempt, result.usage, masking.masked(result[1], secrets)
+        started = attempt.started or 0.0
+        return self.events, started, time.time(), attempt.waited, usage.cpu, usage.memory, text, result[2]
 
-    def succeeded_event(self, result: runs.Result, secrets: masking.Secrets) -> str:
-        """Return the event `task-succeeded` as JSON, with ``secrets`` masked in the task's ``result``."""
-        attempt, usage = self.attempt, result.usage
-        waited = "" if attempt.waited is None else f',"waited":{attempt.waited:.6f}'
-        used = "" if usage.cpu is None else f',"cpu":{usage.cpu:.6f},"memory":{usage.memory}'
-        return (
-            f'{self.events[2]},"started":{attempt.started:.6f}{waited}{used}}},"timestamp":{time.time():.6f},'
-            f'"result":{quoted(masking.masked(result[1], secrets))},"runtime":{result[2]}}}'
-        )
+
+def started_event(events: tuple[str, ...], started: float) -> str:
+    """Return the event `task-started` as JSON. ``events`` is `Call.events`."""
+    return f"{events[1]}{started:.6f}}}"
+
+
+def succeeded_event(ended: Ended) -> str:
+    """Return the event `task-succeeded` as JSON."""
+    events, started, now, seconds, cpu, memory, result, runtime = ended
+    waited = "" if seconds is None else f',"waited":{seconds:.6f}'
+    used = "" if cpu is None else f',"cpu":{cpu:.6f},"memory":{memory}'
+    return (
+        f'{events[2]},"started":{started:.6f}{waited}{used}}},"timestamp":{now:.6f},'
+        f'"result":{quoted(result)},"runtime":{runtime}}}'
+    )
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
@@ -324,9 +328,9 @@ def _prepare(call: Call, _: Shared) -> None:
 
 
 def _describe(call: Call, shared: Shared) -> None:
+    call.secrets = masking.secrets(call.headers, call.payload)
     if call.name in shared.with_events:
         call.described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
-        call.secrets = masking.latest[0]
 
 
 def _encode(call: Call, shared: Shared) -> None:
@@ -357,8 +361,12 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
 
     The summary holds the task's metrics and events. It is None unless the task succeeded. With a summary,
     the result is rarely needed, so it is `runs.packed`.
+
+    Work between two tasks takes up to three times as long as in a loop of its own, so `parse` and `total`
+    do as much of it as they can.
     """
     headers = call.headers
+    call.request[masking.Secrets] = call.secrets  # `wrappers` removes it; no header can have this key
     call.start(time.time())
     result = runs.in_pool_process(
         fast_trace_task, call.name, headers["id"], call.request, call.payload, None, None
@@ -366,12 +374,9 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     failed, _, seconds = result
     if failed or seconds is None:
         return result, None
-    events = ""
-    if call.events:
-        succeeded = call.succeeded_event(result, masking.running.get())
-        events = f"{call.events[0]},{call.started_event()},{succeeded}"
+    ended = call.ended(result, masking.running.get()) if call.events else None
     name = headers.get("shadow") or call.name
-    return runs.packed(result), (call.name, name, call.attempt.waited, seconds, events, sender_of(headers))
+    return runs.packed(result), (call.name, name, call.attempt.waited, seconds, ended, sender_of(headers))
 
 
 class Totals(NamedTuple):
@@ -392,7 +397,10 @@ def total(summaries: list[Summary]) -> Totals:
     names: dict[str, int] = {}
     durations: dict[str, tuple[Histogram, Histogram]] = {}
     senders: dict[tuple[str, str], int] = {}
-    for task, name, waited, seconds, _, sender in summaries:
+    events: list[str] = []
+    for task, name, waited, seconds, ended, sender in summaries:
+        if ended:
+            events += ended[0][0], started_event(*ended[:2]), succeeded_event(ended)
         if sender is not None:
             senders[sender, task] = senders.get((sender, task), 0) + 1
         names[name] = names.get(name, 0) + 1
@@ -400,8 +408,7 @@ def total(summaries: list[Summary]) -> Totals:
         run_times.add(seconds)
         if waited is not None:
             waits.add(waited)
-    events = ",".join([summary[4] for summary in summaries if summary[4]])
-    return Totals(names, durations, events, senders)
+    return Totals(names, durations, ",".join(events), senders)
 
 
 def check_immediate(message: Any, name: str) -> None:

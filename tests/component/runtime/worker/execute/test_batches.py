@@ -18,6 +18,7 @@ from celery.exceptions import Reject
 from celery.worker import state
 
 from clusterkit.runtime.compat.worker import prefork
+from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
 from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.worker.execute import batches, revokes, runs
@@ -428,6 +429,20 @@ def test_the_fast_path_reports_one_measured_attempt_for_each_task(
     assert (plain.state, plain.links, member.links) == ("SUCCESS", (), (("group", "group", "", 0, 0),))
     assert None not in (plain.started, plain.runtime, plain.cpu, plain.memory)
     assert "periodic" not in worker.runs  # left to the main process, which records its outcome
+
+
+def test_the_fast_path_masks_each_result_with_the_secrets_of_its_own_arguments(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
+    worker = start()
+    monkeypatch.setattr(worker.consumer, "flush_events", lambda: None)
+    with worker.fast_path() as deliver:
+        deliver("a login1 b login2 login3")
+        worker.until(lambda: worker.consumer.fast_path_count == 5)
+    events = json.loads(f"[{','.join(worker.consumer.event_dispatcher.task_events)}]")
+    results = {event["uuid"]: event["result"] for event in events if event["type"] == "task-succeeded"}
+    assert results == dict.fromkeys("ab", "None") | {f"login{n}": f"'{masking.MASK}'" for n in (1, 2, 3)}
 
 
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:
