@@ -137,12 +137,11 @@ def translate(declared: list[Service], app: str) -> Translation:
 
 
 def stand_in(declared: list[Service]) -> Service | None:
-    """Return the first service that builds a Python image, unless a service runs a worker."""
+    """Return the likeliest worker among the services that build a Python image, unless one runs a worker."""
     if any(service.is_worker for service in declared):
         return None
-    return next(
-        (each for each in declared if each.is_enabled and each.image.python and each.image.runs), None
-    )
+    built = [each for each in declared if each.is_enabled and each.image.python and each.image.runs]
+    return min(built, key=lambda each: "worker" not in each.name.lower(), default=None)
 
 
 def unread(declared: list[Service]) -> list[str]:

@@ -177,6 +177,14 @@ def test_without_a_worker_command_the_workers_follow_the_python_service(tmp_path
     assert "DB_HOST names the host db" in report["warnings"][0]
 
 
+def test_without_a_worker_command_a_service_named_worker_is_preferred(tmp_path: Path) -> None:
+    services = """services:
+      gateway: {build: ., environment: {ROLE: proxy}}
+      mail-worker: {build: ., command: python -m jobs, environment: {ROLE: mail}}"""
+    init(tmp_path, {"compose.yml": services, "Dockerfile": "FROM python:3.12\nRUN pip install ."})
+    assert worker(tmp_path, "local")[2] == {"ROLE": "mail"}
+
+
 def test_names_a_dotenv_that_no_service_reads(tmp_path: Path) -> None:
     assert init(tmp_path, {".env": "A=b"})["omitted"][0].startswith(".env: its variables")
 
