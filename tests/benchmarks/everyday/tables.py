@@ -66,7 +66,8 @@ def _growth(runs: _Runs) -> str:
         if small := runs.get((f"{name}-{TENTH}", system)):
             times = [_median(own, lambda run: run.seconds) for own in (small, large)]
             cpu = [_median(own, lambda run: run.total * run.tasks) for own in (small, large)]
-            memory = [max(_median(own, lambda run: run.memory), _LEAST_MEMORY) for own in (small, large)]
+            # Only the first round: in a later one, the small input reuses what the large one has freed.
+            memory = [max(own[0].memory, _LEAST_MEMORY) for own in (small, large)]
             factors = [f"{after / before:.1f}" for before, after in (times, cpu, memory)]
             rows.append([f"{name}: {system}", *factors, " to ".join(map(number, memory))])
     headings = ["Ten times the input", "Time", "CPU time", "Memory", f"Added MiB, at least {_LEAST_MEMORY:g}"]
