@@ -25,6 +25,7 @@ from clusterkit.runtime.contract.task_listing import ListedTask, Listing
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.history import schema
+from clusterkit.runtime.monitor.history.events import NodeEvent
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.component.ops.config.test_plain_celery import export
 from tests.support.clients import browser
@@ -289,6 +290,15 @@ def test_an_old_failure_is_shown_with_a_warning_that_its_neighbours_are_gone(
         finally:
             with database:
                 database.execute("UPDATE progress SET pruned = 0")
+
+
+def test_the_command_finds_the_tasks_that_a_release_has_run(cluster: LiveCluster) -> None:
+    with closing((writer := Writer(cluster.home / "flower/state" / schema.FILE)).database), writer.database:
+        for release in ("good", "bad"):
+            writer.record([NodeEvent("worker-online", time.time(), "default@one", release)])
+            writer.record(run(f"on-{release}", time.time()))
+    listing = json.loads(cluster.make("task-search", "RELEASE=bad", "STATE=succeeded", "JSON=1").stdout)
+    assert [task["id"] for task in listing["tasks"]] == ["on-bad"]
 
 
 def test_the_commands_say_what_is_wrong(cluster: LiveCluster, app: Celery) -> None:

@@ -40,6 +40,7 @@ State = Annotated[
 ]
 Name = Annotated[str, typer.Option(help="Only tasks with this name.")]
 Queue = Annotated[str, typer.Option(help="Only tasks of this queue.")]
+Release = Annotated[str, typer.Option(help="Only tasks whose last attempt was on this release.")]
 Since = Annotated[str, typer.Option(help="Last event after this age (2h) or UTC time.")]
 Until = Annotated[str, typer.Option(help="Last event before this age or UTC time.")]
 
@@ -54,6 +55,7 @@ def search(
     task: Name = "",
     queue: Queue = "",
     job: Job = "",
+    release: Release = "",
     since: Since = "",
     until: Until = "",
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number to list.")] = 20,
@@ -68,13 +70,16 @@ def search(
       clusterkit task search ann@example.org
       clusterkit task search --state delayed --queue default
       clusterkit task search --job prices --state failed
+      clusterkit task search --release 5b1f0c2a9b7d --state succeeded
       clusterkit task search TimeoutError --since 12h --json | jq -r '.tasks[].id'
     """
     from clusterkit.ops.remote import pages
     from clusterkit.runtime.monitor import task_info, timetable
 
     loaded = load_deployed(cluster, containers=True)
-    filters = _filters(search=text, state=state, name=task, queue=queue, job=job, since=since, until=until)
+    filters = _filters(
+        search=text, state=state, name=task, queue=queue, job=job, release=release, since=since, until=until
+    )
     listing = pages.search(loaded, filters, limit)
     print_warnings(*map(readable, listing["warnings"]))
     if as_json:
@@ -114,6 +119,7 @@ def revoke(
     task: Name = "",
     queue: Queue = "",
     job: Job = "",
+    release: Release = "",
     since: Since = "",
     until: Until = "",
     terminate: Annotated[bool, typer.Option("--terminate", help="Also kill the running tasks.")] = False,
@@ -134,7 +140,9 @@ def revoke(
     """
     from clusterkit.ops.cli.tasks import revoking
 
-    filters = _filters(search=search, state=state, name=task, queue=queue, job=job, since=since, until=until)
+    filters = _filters(
+        search=search, state=state, name=task, queue=queue, job=job, release=release, since=since, until=until
+    )
     if bool(ids) == bool(filters) or not all(map(str.strip, ids or ())):
         raise BadInputError(
             "IDs and filters cannot be combined" if filters else "no task is selected, or an ID is empty",
