@@ -2,7 +2,7 @@
 - name: Remove the node {{ rabbitmq_leaving }}
   when: rabbitmq_coordinator and (rabbitmq_removal.member or rabbitmq_removal.queues | length > 0)
   block:
-    - name: Remove the node's queue members
+    - name: Remove the node's queue members, which takes minutes if its host is down
       ansible.builtin.command:
         argv: ["{{ service_home }}/bin/rabbitmq-queues", --quiet, shrink, "{{ rabbitmq_leaving }}"]
       changed_when: true

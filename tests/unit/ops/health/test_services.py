@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -89,6 +90,15 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
         "service scheduler on h1: missing: clusterkit up --cluster test"
     )
     assert found.clocks == {first: 150}
+
+
+@pytest.mark.parametrize("brokers", [("h1",), ("h1", "h2", "h3")])
+def test_a_reinstalled_broker_must_first_leave_the_others(
+    inventory: Inventory, brokers: tuple[str, ...]
+) -> None:
+    setup = replace(setup_of(inventory.load()), groups={"brokers": brokers})
+    found = diagnose(Facts(setup, Services((ServiceStatus("h1", "rabbitmq", "missing", 0, 0),))))
+    assert ("`clusterkit broker remove h1 --cluster test`" in str(found[0])) is (len(brokers) > 1)
 
 
 def test_reports_the_edited_files_of_running_services_only(inventory: Inventory) -> None:

@@ -101,7 +101,10 @@ def _silent_hosts(facts: Facts, state: str, what: str, remedy: Remedy) -> Iterat
 def host_unreachable(facts: Facts) -> Iterator[Finding]:
     """SSH cannot connect to a host."""
     preflight = facts.setup.run("cluster preflight")
-    advice = Manual(f"start the host, or if it runs, run `{preflight}` to find the cause")
+    advice = Manual(
+        f"start the host, or if it runs, run `{preflight}` to find the cause. If it is lost for good, see"
+        " docs/howto/hosts.md#replace-a-lost-host"
+    )
     return _silent_hosts(facts, UNREACHABLE, "is unreachable", advice)
 
 
@@ -198,6 +201,9 @@ def service_down(facts: Facts) -> Iterator[Finding]:
         if setup.backend != "compose" and service.state != "missing":
             logs = setup.logs(service.name.partition(".")[0])
             remedy = remedy.worded(f"check the log with `{logs}`, then start the service with")
+        elif service.state == "missing" and service.name == "rabbitmq" and len(setup.group("brokers")) > 1:
+            remove = setup.run("broker remove", service.host)  # `up` refuses a member without its data
+            remedy = remedy.worded(f"if the host was reinstalled, first run `{remove}`. Install it with")
         what = f"service {service.name} on {service.host}: {service.state}"
         # Not the host alone as its subject: one service explains nothing about the host's others.
         yield Finding(what, remedy, f"{service.name}@{service.host}", service.host, _affected(facts, service))
