@@ -18,6 +18,7 @@ from clusterkit.ops.operations.release.canary_runs import Comparison, listed, na
 from clusterkit.ops.remote import direct
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -125,7 +126,8 @@ class Watch:
         if lacks := self._seen.lacks():
             return f"the canary check has not enough evidence: {lacks}"
         successes = self._seen.successes()
-        return f"the canary check passed: {successes.total()} runs of {len(successes)} task names succeeded"
+        runs, names = counted(successes.total(), "run"), counted(len(successes), "task name")
+        return f"the canary check passed: {runs} of {names} succeeded"
 
     def was_idle(self) -> bool:
         """Return whether every node was compared, and there was no run or failure to report."""

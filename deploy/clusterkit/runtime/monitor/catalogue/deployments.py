@@ -144,7 +144,8 @@ def release_pinned(facts: Facts) -> Iterator[Finding]:
     """Deployments keep a release, because it came from a rollback or from another source."""
     if pinned := facts[Deployments].pinned:
         release, how = pinned
-        advice = f"to deploy the inventory's app, run `{facts.setup.run('release')}`, or add --unpin to `up`"
+        command = facts.setup.run("release")
+        advice = f"once the inventory's app has the right code, run `{command}`, or add --unpin to `up`"
         yield Finding(f"`up` keeps release {release} ({how})", Manual(advice), release)
 
 
