@@ -550,6 +550,13 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
     assert json.loads(cluster.make("cluster-up", "JSON=1", "UNPIN=1").stdout)["release"] == rolled["release"]
     assert "the release stays" not in cluster.make("cluster-up").stderr, "although the code is the same"
 
+    project.write_text(original.replace('["celery"]', '["celery", "iniconfig"]'))
+    try:
+        assert f"this deploys release {changed['release']} again" in cluster.make("cluster-release").stderr
+    finally:
+        project.write_text(original)
+    assert "rolled back" not in cluster.make("cluster-release").stderr
+
 
 def consumer_timeout(cluster: LocalCluster) -> int:
     broker = administrator(cluster.model)

@@ -244,9 +244,14 @@ class Deployment:
         self._known = replace(known.of(cluster.hosts.keys() - losing), common=baseline.common_digest(cluster))
 
     def check_source(self) -> None:
-        """Raise `PreflightError` if the release was built from a clone that lacks deployed changes."""
-        if not (self.target.build or self.options.source):
-            self._clone.check_app(self.ready.built.id)
+        """Raise `PreflightError` if the clone lacks deployed changes. Warn of code that was rolled back."""
+        if self.target.build:
+            return
+        build = self.ready.built.id
+        if not self.options.source:
+            self._clone.check_app(build)
+        if build in targets.rolled_back(self.record.entries):
+            self.progress.notify(f"this deploys release {build} again, although it was rolled back")
 
     def install(self) -> None:
         """Install and import the release, and check that it can replace the running one.

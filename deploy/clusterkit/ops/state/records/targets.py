@@ -146,6 +146,11 @@ def lineage(entries: Sequence[ReleaseEntry]) -> list[ReleaseEntry]:
     return line
 
 
+def rolled_back(entries: Sequence[ReleaseEntry]) -> set[str]:
+    """Return the IDs of the builds that a rollback has left, and that have not been deployed since."""
+    return {entry.id for entry in filter(_counts, entries)} - {entry.id for entry in lineage(entries)}
+
+
 def find(entries: Sequence[ReleaseEntry], name: str) -> ReleaseEntry | None:
     """Return the newest entry with the build ID or the name ``name``. An unfinished release comes last."""
     named = [entry for entry in reversed(entries) if name in {entry.id, entry.name}]

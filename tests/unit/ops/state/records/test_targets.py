@@ -178,3 +178,14 @@ def test_undrain_does_not_deploy_the_variable_of_a_withdrawn_release():
     world.run("release", "withdrawn")
     assert world.run("redeploy") == ("A", "1")
     assert world.run("redeploy", code_only=True) == ("A", "2")
+
+
+def test_code_counts_as_rolled_back_until_it_is_deployed_again():
+    world = World().deploy("A1", "B1", "C1", "C2")
+    world.run("rollback")
+    assert targets.rolled_back(world.record.entries) == set(), "only a variable was rolled back"
+    world.run("rollback")
+    world.run("rollback")
+    assert targets.rolled_back(world.record.entries) == {"B", "C"}
+    world.deploy("B1")
+    assert targets.rolled_back(world.record.entries) == {"C"}
