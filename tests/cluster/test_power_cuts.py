@@ -59,9 +59,9 @@ def test_one_up_finishes_a_release_that_a_cut_has_interrupted(cluster: LabCluste
 
 
 def damage_store(cluster: LabCluster, host: str) -> None:
-    """Overwrite the middle of the store's append-only file with zeros."""
-    size = '$(stat -c %s "$file")'
-    overwrite = f'dd if=/dev/zero of="$file" bs=1 count=2000 seek=$(({size} / 2)) conv=notrunc,fsync'
+    """Overwrite the middle command of the store's append-only file. Valkey loads a damaged value."""
+    middle = r"""$(grep -abo '^\*[0-9]' "$file" | awk -F: '{ at[NR] = $1 } END { print at[int(NR / 2)] }')"""
+    overwrite = f'dd if=/dev/zero of="$file" bs=1 count=2000 seek={middle} conv=notrunc,fsync'
     cluster.on(host, f"file=$(ls -t {FOLDER}/*.incr.aof | head -1) && {overwrite}")
 
 
