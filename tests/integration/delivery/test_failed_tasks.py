@@ -90,6 +90,7 @@ def retry(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> int:
     return dead_letters.replay(cluster.model, selection, report=print).number
 
 
+@pytest.mark.gate
 def test_every_pool_records_attempts_and_a_running_task(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
