@@ -25,7 +25,6 @@ from clusterkit.runtime.contract.task_listing import ListedTask, Listing
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.history import schema
-from clusterkit.runtime.monitor.history.events import NodeEvent
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.component.ops.config.test_plain_celery import export
 from tests.support.clients import browser
@@ -295,8 +294,8 @@ def test_an_old_failure_is_shown_with_a_warning_that_its_neighbours_are_gone(
 def test_the_command_finds_the_tasks_that_a_release_has_run(cluster: LiveCluster) -> None:
     with closing((writer := Writer(cluster.home / "flower/state" / schema.FILE)).database), writer.database:
         for release in ("good", "bad"):
-            writer.record([NodeEvent("worker-online", time.time(), "default@one", release)])
-            writer.record(run(f"on-{release}", time.time()))
+            online = {"type": "worker-online", "hostname": "default@one", "release": release}
+            writer.record([online, *run(f"on-{release}", time.time() - 5)])
     listing = json.loads(cluster.make("task-search", "RELEASE=bad", "STATE=succeeded", "JSON=1").stdout)
     assert [task["id"] for task in listing["tasks"]] == ["on-bad"]
 
