@@ -110,21 +110,12 @@ def queue_not_quorum(facts: Facts) -> Iterator[Finding]:
             )
 
 
-@entry(Area.QUEUES, Manual, no_alert=_OF_INVENTORY)
-def due_tasks_without_queue(facts: Facts) -> Iterator[Finding]:
-    """Delayed tasks are due, but their queue is outside the inventory, and missing or full."""
-    if strays := facts[HeldMessages].by_queue.get(OTHER_DUE):
-        what = f"a missing or full queue outside the inventory is holding up {counted(strays, 'due task')}"
-        advice = f"add the queue that the app sent them to, and run `{facts.setup.up}`"
-        yield Finding(what, Manual(advice), OTHER_DUE)
-
-
 _DEAD_LETTERS_BLOCKED: Final = Alert(
     "ClusterkitDeadLettersBlocked",
     "ticket",
     "10m",
     "messages cannot leave queue {{ $labels.subject }}",
-    "Its dead letters or due tasks are kept, but their target is full or missing.",
+    "Its dead letters or due tasks are kept, but their target is full or missing, or forwarding has stopped.",
 )
 _DELAYS_STOPPED: Final = Alert(
     "ClusterkitDelaysStopped",
@@ -133,6 +124,20 @@ _DELAYS_STOPPED: Final = Alert(
     "delayed tasks are not delivered",
     "A delay queue has stopped forwarding, so countdowns and retries wait. No task is lost.",
 )
+
+
+def _or_restart(facts: Facts) -> str:
+    """Two quick elections can leave a queue without its forwarding process (rabbitmq-server #16203)."""
+    return str(facts.setup.restart_broker(when="if no queue is missing or full, "))
+
+
+@entry(Area.QUEUES, Manual, alerts=(_DEAD_LETTERS_BLOCKED,))
+def due_tasks_without_queue(facts: Facts) -> Iterator[Finding]:
+    """Due tasks are held up, usually because their queue is outside the inventory, and missing or full."""
+    if strays := facts[HeldMessages].by_queue.get(OTHER_DUE):
+        what = f"{counted(strays, 'due task')} cannot leave {OTHER_DUE}"
+        advice = f"add the queue that the app sent them to, and run `{facts.setup.up}`; {_or_restart(facts)}"
+        yield Finding(what, Manual(advice), OTHER_DUE)
 
 
 @entry(Area.QUEUES, Run, Manual, alerts=(_DELAYS_STOPPED,), blocks=False)
@@ -160,7 +165,7 @@ def dead_letters_blocked(facts: Facts) -> Iterator[Finding]:
     setup, queues = facts.setup, facts[Queues].by_name
     advice = Manual(
         f"run `{setup.up}` to declare missing queues, or `{setup.run('failed drop --dead')}` if the"
-        f" dead-letter queue is full; otherwise read `{setup.logs('rabbitmq', *setup.group('brokers'))}`"
+        f" dead-letter queue is full; {_or_restart(facts)}"
     )
     for name in setup.queues:
         if name not in queues and (due := health.due_tasks(queues, name)):

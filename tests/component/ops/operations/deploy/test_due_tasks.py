@@ -81,7 +81,7 @@ def deleted(live: LiveCluster, channel: Any) -> Iterator[str]:
 @contextlib.contextmanager
 def unknown(live: LiveCluster, channel: Any) -> Iterator[str]:
     yield "stray"
-    wait_for_finding(live, f"outside the inventory is holding up {DUE} due tasks")
+    wait_for_finding(live, f"{DUE} due tasks cannot leave celery_delayed_other")
     channel.queue_bind("cpu", EXCHANGE, "#.stray")
 
 

@@ -58,6 +58,15 @@ def test_due_tasks_of_a_full_queue_are_no_fault_of_the_broker(ready, expected):
     assert ids(Setup(queues=("cpu",)), queues, HeldMessages({"celery_delayed_due.cpu": 4})) == expected
 
 
+@pytest.mark.parametrize(
+    "queue", ["celery_delayed_0", "celery_delayed_due.cpu", "celery_delayed_other", "cpu"]
+)
+def test_every_queue_whose_forwarding_has_stopped_gets_the_advice_to_restart(queue):
+    queues = Queues({"cpu": Queue("cpu", "quorum", 0, 0, 1)})
+    (finding,) = diagnose(Facts(Setup(queues=("cpu",)), queues, HeldMessages({queue: 2})))
+    assert "`clusterkit broker restart`" in str(finding.remedy)
+
+
 def late_queue(run_seconds):
     counts = Counts(ran=Histogram(100 * run_seconds, [100]))
     report = Report("prefork", "r", 2, 2, ("cpu",), final=False, tasks={"add": counts})
