@@ -283,9 +283,7 @@ class Lifecycle(BaseConsumer):
 
     def on_send_event_buffered(self) -> None:
         """Schedule a flush of the buffered task events, so that several events share one message."""
-        if isinstance(self.pool, solo.TaskPool) and state.active_requests:
-            self.flush_events()  # the task is about to block the event loop
-        elif self._drain:
+        if self._drain:
             super().on_send_event_buffered()
         elif not self._flush_scheduled:
             self._flush_scheduled = True

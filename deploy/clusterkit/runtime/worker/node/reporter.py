@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from celery.concurrency import solo
 from celery.utils.log import get_logger
@@ -41,7 +41,8 @@ _STARTED: Final = time.time()
 _PROMPT_INTERVAL: Final = 0.5
 
 
-class _Consumer(Connected, PoolOwner, Protocol): ...
+class _Consumer(Connected, PoolOwner, Protocol):
+    event_dispatcher: Any
 
 
 class Reporter:
@@ -74,6 +75,9 @@ class Reporter:
         while True:
             for _ in range(int(counts.INTERVAL / _PROMPT_INTERVAL)):
                 time.sleep(_PROMPT_INTERVAL)
+                if active_requests and (events := self._consumer.event_dispatcher):
+                    # Or the task would seem to wait. Celery locks the connection, which solo never reads.
+                    events.flush()
                 self._write_promptly()
             self.report()
 
