@@ -113,7 +113,7 @@ def test_watches_until_the_limit_of_time_or_tasks_and_later_batches_briefly(
 ) -> None:
     nodes.rate = rate
     assert (nodes.switch("h1"), nodes.switch("h2")) == (("", seconds), ("", MIN_LOOKS))
-    assert f" {rate * (seconds + 2 * MIN_LOOKS)} runs" in nodes.watch.summary()
+    assert f" {rate * (seconds + 2 * MIN_LOOKS):,} runs" in nodes.watch.summary()
     assert nodes.watch.verdict == ("not enough evidence" if rate == 1 else "passed")
     assert nodes.watch.remarks()[0] == "not seen to succeed on the new release: mail"
 
