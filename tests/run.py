@@ -29,6 +29,10 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 AS_ROOT = [] if os.geteuid() == 0 else ["sudo", "-n"]
+#: Only Debian unstable has the tests of the newest Python.
+UNSTABLE = (
+    "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian sid main"
+)
 LONG_TARGETS = ("test-long", "test-release")
 #: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
 WEBLATE_BUILD_PACKAGES = (
@@ -129,13 +133,13 @@ def _provide_packages() -> None:
     if not templates.exists():
         files = PROMETHEUS.glob("usr/share/prometheus/alertmanager/*.tmpl")
         subprocess.run([*AS_ROOT, "install", "-Dm644", "-t", templates, *files], check=False)
-    try:
-        import cpython_tests  # noqa: PLC0415 - this import is what may fail
+    import cpython_tests  # noqa: PLC0415 - found only after `main` has extended the path
 
+    try:
         cpython_tests.modules()
-    except Exception:  # noqa: BLE001 - the package fixes any import failure
-        version = f"{sys.version_info.major}.{sys.version_info.minor}"
-        _install(f"libpython{version}-testsuite", "the tests of the executor")
+    except ModuleNotFoundError:
+        package = f"lib{cpython_tests.PYTHON}-testsuite"
+        _unpack(package, cpython_tests.UNPACKED, "the tests of the executor", source=UNSTABLE)
 
 
 @contextlib.contextmanager
@@ -168,14 +172,25 @@ def _install(packages: str, purpose: str) -> None:
         _log(f"{packages} could not be installed, those tests will be skipped: {_last_error_line(error)}")
 
 
-def _unpack(package: str, place: Path, purpose: str) -> None:
-    """Extract a package into ``place`` without installing it, so that its service is not started."""
+def _unpack(package: str, place: Path, purpose: str, source: str = "") -> None:
+    """Extract a package into ``place`` without installing it, so that its service is not started.
+
+    ``source`` is a line of a sources.list, to use instead of the machine's.
+    """
     _log(f"fetching {package} for {purpose}")
     try:
-        _apt("update")
         with tempfile.TemporaryDirectory() as folder:
-            subprocess.run(["apt-get", "download", package], cwd=folder, check=True, capture_output=True)
-            (file,) = Path(folder).iterdir()
+            Path(folder, "lists").mkdir()
+            apt = ["apt-get", f"--option=Dir::State::Lists={folder}/lists", f"--option=Dir::Cache={folder}"]
+            if source:
+                Path(folder, "own.list").write_text(source, encoding="ascii")
+                apt += [
+                    f"--option=Dir::Etc::SourceList={folder}/own.list",
+                    "--option=Dir::Etc::SourceParts=-",
+                ]
+            subprocess.run([*apt, "update"], check=False, capture_output=True)  # other sources may fail
+            subprocess.run([*apt, "download", package], cwd=folder, check=True, capture_output=True)
+            (file,) = Path(folder).glob("*.deb")
             place.parent.mkdir(parents=True, exist_ok=True)  # a fresh clone has none
             subprocess.run(["dpkg-deb", "--extract", file, place], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:

@@ -21,22 +21,11 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false, fetch-depth: 0} # the upgrade test checks out the last release
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.15"}
+      - uses: actions/setup-node@v6
+        with: {node-version: "26"}
       - run: make test-long SHARD=${{ matrix.shard }}/${{ strategy.job-total }}
       - name: Show the minutes that have changed
         if: always()
         run: git diff --unified=0 tests/long-minutes.json
-
-  ansible:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13"] # ansible-core 2.19, 2.21, and 2.22, which masks results
-    steps:
-      - uses: actions/checkout@v5
-        with: {persist-credentials: false}
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: make test-component TESTS=tests/component/ops/remote/test_playbook.py

@@ -30,4 +30,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.15"}
       - run: .ci/deploy-here ${{ matrix.broker }} ${{ matrix.outcome }}

@@ -17,4 +17,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.15"}
+      - uses: actions/setup-node@v6
+        with: {node-version: "26"}
       - run: make newest UPSTREAM=yes

@@ -114,7 +114,7 @@ def without_additions(found, before):
     if isinstance(found, dict) and isinstance(before, dict):
         return {key: without_additions(value, before[key]) for key, value in found.items() if key in before}
     if isinstance(found, list) and isinstance(before, list) and len(found) == len(before):
-        return list(map(without_additions, found, before))
+        return list(map(without_additions, found, before, strict=True))
     return found
 
 

@@ -247,7 +247,7 @@ class LocalCluster:
         try:
             with xmlrpc.client.ServerProxy("http://localhost", over_socket) as server:
                 found: Any = server.supervisor.getAllProcessInfo()
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             return []
         return [item for item in found if item["statename"] in states.split("|")]
 

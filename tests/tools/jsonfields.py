@@ -27,7 +27,7 @@ Value = list[Any]
 ITEM, ANY_KEY, _CALLED = "[]", ".*", "()"
 UNKNOWN: Final[Value] = [object]
 #: Annotations that say less than the code.
-_VAGUE: Final = re.compile(r"\b(Any|Json|object|_Result)\b")
+_VAGUE: Final = re.compile(r"\b(Any|Json|object|T)\b")
 _SCALARS: Final = {bool: "boolean", int: "number", float: "number", str: "string"}
 #: The results of the standard library's functions and methods.
 _RESULTS: Final = {"len": int, "round": float, "sum": float, "isoformat": str, "join": str}

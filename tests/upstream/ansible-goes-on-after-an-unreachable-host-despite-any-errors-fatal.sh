@@ -1,17 +1,17 @@
 #!/bin/sh
-# ansible-core 2.19.15: with `serial` and `any_errors_fatal: true`, a host that fails stops the run, but an unreachable host does not.
+# ansible-core 2.22.1: with `serial` and `any_errors_fatal: true`, a host that fails stops the run, but an unreachable host does not.
 #
 # Three hosts are updated one at a time, and a second play follows. When h2's task fails, the output is "batch-h1". When SSH cannot
 # connect to h2, it is "batch-h1 batch-h3 after-h1": the remaining batch and the next play run. A rolling update that relies on
 # the keyword therefore continues past a host that dropped off the network.
 #
-# Needs Linux and python3 3.11 or later with venv. Connects nowhere. Takes half a minute. Exits with 0 while the behaviour is as
+# Needs Linux and python3 3.13 or later with venv. Connects nowhere. Takes half a minute. Exits with 0 while the behaviour is as
 # described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 "${PYTHON:-python3}" -m venv "$folder/venv"
-"$folder/venv/bin/pip" install --quiet --disable-pip-version-check ansible-core==2.19.15
+"$folder/venv/bin/pip" install --quiet --disable-pip-version-check ansible-core==2.22.1
 printf 'h1\nh2 ansible_connection=ssh ansible_ssh_executable=%s/ssh\nh3\n' "$folder" >"$folder/hosts"
 cat >"$folder/play.yml" <<'YAML'
 - hosts: all

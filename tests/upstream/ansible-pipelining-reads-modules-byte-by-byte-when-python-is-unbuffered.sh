@@ -1,17 +1,17 @@
 #!/bin/sh
-# ansible-core 2.19.14: with PYTHONUNBUFFERED=1, as many container images set it, each pipelined module costs 170,000 system calls.
+# ansible-core 2.22.1: with PYTHONUNBUFFERED=1, as many container images set it, each pipelined module costs 170,000 system calls.
 #
 # With `pipelining`, Ansible hands a module to Python's standard input, payload and all, instead of writing a file. PYTHONUNBUFFERED
 # is known for what it does to output; CPython also takes the buffer of standard input away, and then its parser reads the program
 # byte by byte. Where modules run on the control machine itself (connection: local), they inherit the variable from the shell. The
 # module here reads its own count of read calls from /proc/self/io. Without the variable, or without pipelining, it is about 400.
 #
-# Needs Linux, python3 3.11 or later with venv. Takes 30 s. Exits with 0 while the behaviour is as described.
+# Needs Linux, python3 3.13 or later with venv. Takes 30 s. Exits with 0 while the behaviour is as described.
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
-"$folder/venv/bin/pip" install --quiet --disable-pip-version-check ansible-core==2.19.14
+"$folder/venv/bin/pip" install --quiet --disable-pip-version-check ansible-core==2.22.1
 export ANSIBLE_HOME="$folder/home" ANSIBLE_LOCALHOST_WARNING=False ANSIBLE_INVENTORY_UNPARSED_WARNING=False
 
 reads() { # pipelining, PYTHONUNBUFFERED

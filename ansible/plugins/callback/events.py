@@ -1,6 +1,6 @@
 """Ansible callback: send plays, tasks and results to the clusterkit command, as JSON lines in a named pipe.
 
-ansible-core 2.22 replaces every secret that a run has seen in all later results, also in keys and numbers.
+Ansible replaces every secret that a run has seen in all later results, also in keys and numbers.
 That would damage the data that clusterkit reads, so this plugin alone takes the original result
 (tests/upstream/ansible-blanks-out-in-all-results-what-was-once-a-password.sh). Ansible's output and all other
 callbacks stay masked.
@@ -17,20 +17,15 @@ import json
 import os
 import sys
 import time
-from importlib.util import find_spec
 from typing import Any
 
-from ansible.plugins.callback import CallbackBase
+from ansible.module_utils.secrets import _secret_masker
 
-_IS_MASKING = bool(find_spec("ansible.module_utils.secrets"))
+from ansible.plugins.callback import CallbackBase
 
 
 def _unmasked(result: Any) -> tuple[dict[str, Any], list[str]]:
     """Return a task's result, and the secrets that Ansible would have masked in it."""
-    if not _IS_MASKING:
-        return result.result, []
-    from ansible.module_utils.secrets import _secret_masker  # noqa: PLC0415 - new in 2.22
-
     # Ansible has no public way to read either.
     original = result._CallbackTaskResult__utr  # noqa: SLF001
     values = original.as_result_dict(
@@ -51,13 +46,12 @@ def _send(kind: str, **fields: Any) -> None:
 
 
 def _describe(host: Any, task: Any) -> dict[str, Any]:
-    names = task.register or ()  # a string, or from 2.21 on a mapping
     return {
         "host": host.name,
         "task": task.name or task.action,
         "action": task.action,
         "uuid": task._uuid,  # noqa: SLF001 - as in Ansible's own callbacks
-        "variables": [names] if isinstance(names, str) else list(names),
+        "variables": list(task.register or ()),
     }
 
 

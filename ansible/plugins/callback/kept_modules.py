@@ -4,7 +4,7 @@ Ansible zips each module with its libraries in every run, and the host compiles 
 takes half of a task's CPU time on the host. This plugin keeps the archives, and adds code that unpacks them
 into a persistent directory on the host, where Python caches the bytecode as usual.
 
-The plugin relies on internals of ansible-core 2.19 to 2.22. If they have changed, it raises an error;
+The plugin relies on internals of ansible-core 2.22. If they have changed, it raises an error;
 Ansible then warns and continues without the cache.
 
 No setting of Ansible avoids the compilation. Shipping compiled code would triple the archives and fit only

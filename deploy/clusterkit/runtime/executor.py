@@ -16,12 +16,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import sys
 import threading
 import time
 import weakref
 from collections import deque
 from concurrent.futures import CancelledError, Executor, Future
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from celery import Celery, uuid
 from celery.local import maybe_evaluate
@@ -456,6 +457,7 @@ class ClusterExecutor(Executor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
+        buffersize: int | None = None,
     ) -> Iterator[T]:
         """Run `map(fn, *iterables)` in parallel and return an iterator over the results, in order.
 
@@ -464,14 +466,22 @@ class ClusterExecutor(Executor):
 
         Args:
             fn: The function to call, or its name.
-            *iterables: One iterable per argument of `fn`. They are consumed immediately.
+            *iterables: One iterable per argument of `fn`. Without `buffersize`, they are consumed at once.
             timeout: Seconds from now for all results. When it expires, the iterator raises `TimeoutError`.
             chunksize: Calls per message, at least 1. Default: the number of calls that run in about 0.1 s.
                 A value of 100 or more is raised automatically for very fast calls, up to 5 ms of work per
                 message.
+            buffersize: The most calls whose results the iterator has not yet returned. Each call is then
+                passed to `submit` when its turn comes, and `chunksize` is ignored. Needs Python 3.14.
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
+        if buffersize is not None:
+            if sys.version_info < (3, 14):
+                raise TypeError("buffersize needs Python 3.14 or later")
+            return super().map(
+                cast("Callable[..., T]", fn), *iterables, timeout=timeout, buffersize=buffersize
+            )
         function, common = self._prepared(*_unwrapped(fn, (), {}))
         flat, encoding = len(iterables) == 1, self._encoding
         items = iter(iterables[0] if flat else map(list, zip(*iterables, strict=False)))

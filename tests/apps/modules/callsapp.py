@@ -11,6 +11,8 @@ app = Celery("calls")
 app.conf.clusterkit_callables = [
     "builtins",
     "time",
+    "_operator",
+    "cpython_tests",
     *(module.__name__ for module in cpython_tests.modules().values()),
 ]
 configure(app)

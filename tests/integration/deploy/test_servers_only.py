@@ -73,7 +73,7 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
 
     def reports_the_missing() -> bool:
         found = [line.removeprefix("  - ") for line in "\n".join(cluster.status()["problems"]).splitlines()]
-        return len(found) == len(missing) and all(map(str.startswith, found, missing))
+        return len(found) == len(missing) and all(map(str.startswith, found, missing, strict=True))
 
     eventually(reports_the_missing, what="the status misses the nodes, and nothing else", cluster=cluster)
     for refused in ("cluster-release", "cluster-rollback"):

@@ -10,6 +10,7 @@ import subprocess
 import threading
 import time
 import unittest
+import uuid
 from collections.abc import Iterable, Iterator
 from concurrent.futures import BrokenExecutor, as_completed, wait
 from pathlib import Path
@@ -223,7 +224,8 @@ def _worker_for_cpython(cluster: LocalCluster, tmp_path_factory: pytest.TempPath
     """Replace the `io` node with a worker that may call the functions used by CPython's tests."""
     workers = Workers(cluster, "io", tmp_path_factory.mktemp("calls"), "callsapp", "cpython_tests")
     with vacated(cluster, "io"), contextlib.closing(workers):
-        workers.wait_until_ready(workers.launch("callsapp", "--concurrency", "5"))
+        node = workers.launch("callsapp", "--concurrency", "5", CPYTHON_TESTS=str(cpython_tests.UNPACKED))
+        workers.wait_until_ready(node)
         yield
 
 
@@ -235,8 +237,8 @@ LEFT_OUT = {
     "test_submit_after_interpreter_shutdown": "makes its executor by its class's name",
     "test_hang_gh83386": "prints in the worker, and makes its executor by its class's name",
     "test_cancel_futures": "wants a call to have run by then; here all are cancelled in time",
+    "test_swallows_falsey_exceptions": "passes a class as an argument",
     "test_hang_gh94440": "makes its executor with a multiprocessing context",
-    "test_map_buffersize_type_validation": "buffersize is of a later Python",
 }
 GROUPS = {
     "wait": "WaitTests",
@@ -249,12 +251,26 @@ GROUPS = {
 GENERIC_PROCESS_POOL_TESTS = {"test_map_chunksize"}
 
 
-#: Tests that check which calls are still running one or two seconds after they started.
-TIMING_SENSITIVE = {
-    *("test_first_completed", "test_first_completed_some_already_completed", "test_first_exception"),
-    *("test_first_exception_some_already_complete", "test_first_exception_one_already_failed"),
-    *("test_timeout", "test_zero_timeout", "test_map_timeout"),
-}
+#: Tests that check which calls are still running shortly after they started.
+TIMING_SENSITIVE = {"test_future_times_out", "test_map_timeout"}
+
+
+class FileEvent:
+    """An event that a call on a worker can wait for."""
+
+    def __init__(self, folder: Path) -> None:
+        self.file = folder / uuid.uuid4().hex
+        self.set = self.file.touch
+        self.wait = functools.partial(cpython_tests.wait_for, str(self.file))
+
+
+class WithEvents(ClusterExecutor):
+    """Replaces CPython's `wait_and_raise(event)`, whose argument is not JSON."""
+
+    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if args and isinstance(args[0], FileEvent):
+            return super().submit(args[0].wait, fails=True)
+        return super().submit(fn, *args, **kwargs)
 
 
 class Sleepy(ClusterExecutor):
@@ -275,7 +291,7 @@ def cpython_cases() -> list[Any]:
     try:
         found = cpython_tests.modules()
     except ModuleNotFoundError:
-        reason = "the interpreter has no tests of its own: make test-integration installs Debian's"
+        reason = "the interpreter has no tests of its own: make test-integration fetches Debian's"
         return [pytest.param("", "", marks=pytest.mark.skip(reason=reason))]
     return [
         pytest.param(
@@ -289,11 +305,11 @@ def cpython_cases() -> list[Any]:
 
 @pytest.mark.usefixtures("_worker_for_cpython")
 @pytest.mark.parametrize(("place", "name"), cpython_cases())
-def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
+def test_passes_cpython_test(place: str, name: str, app: Celery, tmp_path: Path) -> None:
     found = cpython_tests.modules()
 
     def executor_type(max_workers: int, **_: Any) -> ClusterExecutor:
-        executor = Sleepy if name in TIMING_SENSITIVE else ClusterExecutor
+        executor = Sleepy if name in TIMING_SENSITIVE else WithEvents
         return executor(max_workers, app=app, queue="io")
 
     bases = (
@@ -302,7 +318,8 @@ def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
         # Not CPython's BaseTestCase: it can collect garbage for minutes, and only warns of leftover threads.
         unittest.TestCase,
     )
-    case = type("ClusterExecutorTest", bases, {"executor_type": staticmethod(executor_type)})
+    methods = {"executor_type": staticmethod(executor_type), "create_event": lambda _: FileEvent(tmp_path)}
+    case = type("ClusterExecutorTest", bases, methods)
     result = unittest.TestResult()
     before = threading.active_count()
     case(name).run(result)

@@ -296,7 +296,7 @@ def serves(broker: Broker, server: subprocess.Popen[bytes]) -> bool:
         with broker.connection("operator"):
             pass
         return broker.api("operator", "overview")[0] == 200
-    except (OSError, amqp.AMQPError):
+    except OSError, amqp.AMQPError:
         return False
 
 

@@ -44,9 +44,9 @@ def commands_in_session(leader: int) -> str:
     return " ".join(found)
 
 
-# conda-forge builds 3.12 for an old C library, so it lacks functions such as `os.pidfd_open`.
+# 3.11 is the oldest. conda-forge builds 3.12 for an old C library, without functions such as `os.pidfd_open`.
 @pytest.mark.parametrize(
-    "python", [pytest.param(python, marks=() if python == "3.12" else pytest.mark.long) for python in PYTHONS]
+    "python", [pytest.param(python, marks=() if python <= "3.12" else pytest.mark.long) for python in PYTHONS]
 )
 def test_a_worker_and_its_safeguards_start_on_a_shipped_python(
     cluster: LocalCluster, app: Celery, workers: Workers, python: str

@@ -1,4 +1,4 @@
-"""Runs the Node example in clients/node. Needs Node.js 20 or later, and npm."""
+"""Runs the Node example in clients/node. Needs Node.js 26 or later, and npm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ const show = (promise) => promise.then(JSON.stringify, (error) => error.message)
 @functools.cache
 def _installed() -> Path:
     if not shutil.which("npm"):
-        pytest.skip("needs Node.js 20 or later: apt-get install nodejs npm")
+        pytest.skip("needs Node.js 26 or later, with npm")
     shutil.copytree(ROOT / "clients" / "node", _FOLDER, dirs_exist_ok=True)
     command = ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"]
     subprocess.run(command, cwd=_FOLDER, check=True, timeout=WAIT_TIMEOUT)

@@ -24,7 +24,7 @@ ANSIBLE = Path(__file__).parents[3] / "ansible"
 sys.path.insert(0, str(ANSIBLE / "library"))
 ansible.module_utils.__path__.append(str(ANSIBLE / "plugins" / "module_utils"))
 
-#: Result keys for Ansible's own use: ansible-core 2.19 adds the arguments, and 2.22 the secrets to mask.
+#: Result keys for Ansible's own use: the arguments, and the secrets to mask.
 _ANSIBLES_OWN = ("invocation", "_ansible_new_secrets")
 
 

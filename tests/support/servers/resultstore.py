@@ -57,7 +57,7 @@ def wait_until(what: str, condition: Callable[[], Any], timeout: float = WAIT_TI
     def holds() -> Any:
         try:
             return condition()
-        except (redis.exceptions.RedisError, OSError):
+        except redis.exceptions.RedisError, OSError:
             return None
 
     return eventually(holds, what=what, within=timeout, every=0.05, **options)

@@ -93,7 +93,7 @@ def _queued() -> float:
     """Return the seconds that this thread has waited for a core (Linux, sched-stats.rst)."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_text(encoding="ascii").split()[1]) / 1e9
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
 
 

@@ -114,7 +114,8 @@ class Sender:
             PublishTimeoutError: the broker did not confirm the message.
         """
         call = self._call(number, queue)
-        self._app.send_task(DRILL, **call | {"args": [f"{self._options.drill}-earlier", 0, 0]})
+        call["args"] = [f"{self._options.drill}-earlier", 0, 0]
+        self._app.send_task(DRILL, **call)
         return str(call["task_id"])
 
     def send_with_callback(self, number: int, queue: str, name: str) -> None:

@@ -110,7 +110,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
                 with Progress(title, drill.PHASES, console) as progress:
                     result = drill.run(cluster, fault, plan, directory, progress)
                 found = replace(found, outcomes=(*found.outcomes, result))
-            except (KeyboardInterrupt, InterruptedByUserError):
+            except KeyboardInterrupt, InterruptedByUserError:
                 raise InterruptedByUserError(
                     f"interrupted in drill {number} of {len(faults)}, {fault.title};"
                     " the failure that the drill injected was undone",

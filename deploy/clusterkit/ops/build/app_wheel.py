@@ -255,5 +255,5 @@ def _has_build_requirements(folder: Path) -> bool:
     try:
         (wanted,) = map(Requirement, system.get("requires", ()))
         return wanted.name == "setuptools" and not wanted.extras and version(wanted.name) in wanted.specifier
-    except (ValueError, PackageNotFoundError):
+    except ValueError, PackageNotFoundError:
         return False

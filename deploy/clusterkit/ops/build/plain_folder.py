@@ -9,10 +9,9 @@ from __future__ import annotations
 import re
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-
-import tomli
 
 from clusterkit.ops.build import project
 from clusterkit.ops.build.tools import ToolError, run
@@ -60,7 +59,7 @@ def pyproject(folder: Path, name: str = "pyproject.toml") -> dict[str, Any]:
     """Parse the folder's TOML file ``name``; return {} if it has none. Raise `ReleaseError` if invalid."""
     path = folder / name
     try:
-        return tomli.loads(path.read_text("utf-8-sig")) if path.exists() else {}
+        return tomllib.loads(path.read_text("utf-8-sig")) if path.exists() else {}
     except ValueError as error:
         raise ReleaseError(f"app_source: {path}: invalid TOML: {error}", next_step="fix the file") from None
 

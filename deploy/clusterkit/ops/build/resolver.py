@@ -12,11 +12,11 @@ import json
 import re
 import sys
 import tempfile
+import tomllib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-import tomli
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
@@ -291,7 +291,7 @@ class Resolver:
     def _offers(self, request: _Request) -> dict[str, dict[str, Any]]:
         with tempfile.TemporaryDirectory() as temporary:
             text = self._run(request, Path(temporary, "pylock.toml"))
-        return {package["name"]: package for package in tomli.loads(text).get("packages", [])}
+        return {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
 
     def remarks(self, lines: list[str]) -> list[str]:
         """Return a warning if no package in the resolved ``lines`` matches an override."""

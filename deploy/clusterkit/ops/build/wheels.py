@@ -11,6 +11,7 @@ import shutil
 import ssl
 import sys
 import tempfile
+import tomllib
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -20,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
 
-import tomli
 from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags
 from packaging.utils import canonicalize_name, parse_wheel_filename
@@ -252,7 +252,7 @@ def _download_in_parallel(pins: list[str], folder: Path, target: Target) -> list
     command += ["--python-platform", f"{target.machine}-manylinux_2_{GLIBC}"]
     try:
         with requirements_file([pin.split()[0] for pin in pins]) as name:
-            packages = tomli.loads(run([*command, name], "")).get("packages", [])
+            packages = tomllib.loads(run([*command, name], "")).get("packages", [])
     except ReleaseError:
         return pins
     files = {package["name"]: best_file(index_files(package), target) for package in packages}

@@ -7,7 +7,7 @@ import os
 import sys
 from contextlib import contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import typer
 from rich.console import Console
@@ -21,9 +21,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
-
-
-_Result = TypeVar("_Result")
 
 
 class _PipeSafeConsole(Console):
@@ -55,8 +52,8 @@ def _to_json(value: Any) -> Any:
     return value.to_json() if hasattr(value, "to_json") else asdict(value)
 
 
-def print_result(
-    cluster: Cluster, result: _Result, show: Callable[[Cluster, _Result, Console], None], *, as_json: bool
+def print_result[T](
+    cluster: Cluster, result: T, show: Callable[[Cluster, T, Console], None], *, as_json: bool
 ) -> None:
     """Print an operation's ``result`` as JSON, or as text by calling ``show``."""
     if as_json:

@@ -167,7 +167,7 @@ def _record(folder: Path) -> dict[str, Any]:
     """Return what `write` has recorded. Without a valid record, every file that differs counts as edited."""
     try:
         return dict(json.loads((folder / EXPORT_RECORD).read_bytes()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 

@@ -25,13 +25,12 @@ from clusterkit.runtime.monitor.catalogue.credentials import Expiries, date, rel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from typing import TypeAlias
 
     from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.state.credentials.pki import Pki
 
     #: Host, server name and port.
-    Server: TypeAlias = tuple[str, str, int]
+    type Server = tuple[str, str, int]
 
 #: Seconds that a server has to reply. Servers are queried in parallel, so a status waits this long once.
 _TIMEOUT: Final = 3.0
@@ -255,7 +254,7 @@ def _presented(address: str, port: int, timeout: float) -> x509.Certificate:
 def _issued(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

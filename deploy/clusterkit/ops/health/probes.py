@@ -150,7 +150,7 @@ class _Run:
         try:
             with self._app.connection_for_write() as connection, connection.channel() as channel:
                 return bool(channel.queue_declare(queue, passive=True).message_count)
-        except (OSError, AMQPError, OperationalError):  # the publish retries, and reports what is wrong
+        except OSError, AMQPError, OperationalError:  # the publish retries, and reports what is wrong
             return False
 
     def _confirm(self, paused: list[str]) -> None:

@@ -35,8 +35,6 @@ _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftes
 _SAMPLES: Final = re.compile(r"docs?|examples?")
 #: Files without these words are not parsed, which saves most of the time in a large repository.
 _RELEVANT: Final = re.compile(rb"celery|queue|\.task\b", re.IGNORECASE)
-#: The keyword of Python 3.15, which an older Python cannot parse.
-_LAZY: Final = re.compile(rb"^([ \t]*)lazy +(?=(from|import) )", re.MULTILINE)
 _QUEUE_SETTING: Final = re.compile(
     r"(celery_|task_)+(default_queue|queues|routes)|.*beat_schedule", re.IGNORECASE
 )
@@ -309,8 +307,8 @@ def _parse(path: Path) -> ast.Module | None:
     try:
         code = path.read_bytes()
         with warnings.catch_warnings(action="ignore"):
-            return ast.parse(_LAZY.sub(rb"\1", code)) if _RELEVANT.search(code) else None
-    except (OSError, SyntaxError, ValueError):  # such as a template, or the syntax of a newer Python
+            return ast.parse(code) if _RELEVANT.search(code) else None
+    except OSError, SyntaxError, ValueError:  # such as a template, or the syntax of a newer Python
         return None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import tomllib
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,7 +14,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import jinja2
-import tomli
 import yaml
 
 from clusterkit.ops.build import dependencies, plain_folder
@@ -306,8 +306,8 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
     )
     # The setting would turn a plain folder into a package, and a table cannot be defined twice.
     if plain_folder.is_package(root):
-        with suppress(tomli.TOMLDecodeError):
-            tomli.loads(f"{file.read_text(encoding='utf-8-sig')}\n{setting}")
+        with suppress(tomllib.TOMLDecodeError):
+            tomllib.loads(f"{file.read_text(encoding='utf-8-sig')}\n{setting}")
             return {file: f"# Otherwise setuptools would take deploy/ for a package.\n{setting}\n"}
     warnings.append(
         f"`pip install .` would take deploy/ for a package. If you use it, add to {file}:\n{setting}"

@@ -241,7 +241,7 @@ def _node(options: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
     for option, (key, convert) in _KEYS.items():
         try:
             candidate = node | {key: convert(options[option] or "")}
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             continue
         if _is_valid(WorkerNode, {"name": "node", **candidate}) and not rules.node_problems(candidate):
             node = candidate

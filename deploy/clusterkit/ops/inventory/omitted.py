@@ -98,7 +98,7 @@ def with_app_settings(cluster: Cluster, raw: dict[str, Any]) -> Cluster:
     try:
         saved = json.loads((cluster.state_dir / APP_SETTINGS_FILE).read_bytes())
         history = tuple(map(AppSettings.model_validate, saved))
-    except (OSError, ValueError, TypeError):  # `cluster up` must be able to rewrite a damaged file
+    except OSError, ValueError, TypeError:  # `cluster up` must be able to rewrite a damaged file
         return cluster
     return cluster.with_app_settings(history) if history else cluster
 
@@ -109,6 +109,6 @@ def deployed(state_dir: Path) -> Routing | None:
         return Routing.model_validate_json((state_dir / ROUTING_FILE).read_bytes())
     try:
         file = ClusterFile.load(state_dir / "client.json")
-    except (NoClusterError, BadInputError):  # `cluster up` must be able to rewrite a damaged file
+    except NoClusterError, BadInputError:  # `cluster up` must be able to rewrite a damaged file
         return None
     return Routing(queues=tuple(file.queues), default_queue=file.default_queue, tasks=file.tasks)

@@ -310,7 +310,7 @@ class _Progress:
         try:
             saved = json.loads(text)
             confirmed = int(saved.pop("confirmed"))
-        except (ValueError, KeyError, AttributeError):
+        except ValueError, KeyError, AttributeError:
             saved, confirmed = None, 0
         if saved != self._identity:
             raise BadInputError(

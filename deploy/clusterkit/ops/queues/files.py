@@ -113,7 +113,7 @@ def _parse(text: str, where: str) -> dict[str, Any]:
     try:
         line = json.loads(text)
         checksum = line.pop(CHECKSUM)
-    except (ValueError, KeyError, AttributeError, TypeError):
+    except ValueError, KeyError, AttributeError, TypeError:
         raise BadInputError(f"{where}: not a valid line of a message dump", next_step=_USE_INTACT) from None
     if checksum != checksum_of(line):
         raise BadInputError(f"{where}: checksum mismatch; the file is corrupt", next_step=_USE_INTACT)

@@ -62,7 +62,7 @@ class ServerUrl:
                 part.scheme == first.scheme and "@" not in part.path + part.query + part.fragment
                 for part in parts
             )
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             is_valid = False
         if not is_valid:
             raise BadInputError(
@@ -107,11 +107,12 @@ class ServerUrl:
         """Return a client of the Redis server, or of the master that the Sentinels name."""
         common: dict[str, Any] = {"socket_timeout": TIMEOUT, "protocol": 2, "retry": Retry(NoBackoff(), 0)}
         common |= {"ssl": True, **self.tls} if self.tls else {}
-        own = {"username": self.username or None, "password": self.password or None, "db": int(self.path)}
+        own: dict[str, Any] = {"username": self.username or None, "password": self.password or None}
+        own["db"] = int(self.path)
         if self.scheme != "sentinel":
             return redis.Redis(*self.hosts[0], **common | own)
         login = {name: self.options.get(f"sentinel_{name}") for name in ("username", "password")}
-        sentinels: Any = redis.Sentinel(self.hosts, sentinel_kwargs=common | login)  # type: ignore[no-untyped-call]
+        sentinels: Any = redis.Sentinel(self.hosts, sentinel_kwargs=common | login)
         return sentinels.master_for(self.options["master_name"], **common | own)
 
     @contextlib.contextmanager

@@ -205,7 +205,7 @@ class RedisSource:
                 try:
                     envelope, exchange, key = json.loads(raw)
                     queue, message = self._route(exchange, key), _from_redis(json.dumps(envelope))
-                except (ValueError, TypeError, re.error):
+                except ValueError, TypeError, re.error:
                     queue, message = self._unacked, None
                 self._delivered[queue].append(Found(message, partial(self._acknowledge, tag)))
 

@@ -119,5 +119,5 @@ def decoded(message: Message) -> Any:
     """Return a JSON body, or None. Other serializers could run code on the control machine."""
     try:
         return json.loads(rejections.as_received(message).body)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None

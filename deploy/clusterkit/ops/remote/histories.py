@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypedDict, cast
 
 from clusterkit.runtime.contract.task_listing import Description, Gap, ListedTask
 from clusterkit.runtime.monitor import task_ids
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 #: What only a task's first events report. A monitor that has its last event may have missed those.
 _CALL: Final = ("name", "queue", "args", "kwargs", "sent", "parent", "children")
-_Task = TypeVar("_Task", ListedTask, Description)
 
 
 class TaskPage(TypedDict):
@@ -113,14 +112,14 @@ def _has_moved_on(task: ListedTask, answers: Sequence[Answer], filters: Mapping[
     )
 
 
-def _completed(versions: Sequence[_Task]) -> _Task:
+def _completed[T: (ListedTask, Description)](versions: Sequence[T]) -> T:
     """Return the first of a task's ``versions``, with what only the others know of its call."""
     task: dict[str, object] = dict(versions[0])
     for other in versions[1:]:
         task |= {
             name: value for name, value in other.items() if name in _CALL and value and not task.get(name)
         }
-    return cast("_Task", task)
+    return cast("T", task)
 
 
 def _shared_gaps(answers: Sequence[Answer], start: float) -> list[Gap]:

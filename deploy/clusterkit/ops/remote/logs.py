@@ -250,5 +250,5 @@ def _readable(line: str) -> list[str]:
         text = f"[{entry['time']}: {entry['level']}/{entry['process']}] {entry['message']}"
         more = [entry[key] for key in ("traceback", "stack") if key in entry]
         return "\n".join([text, *more]).splitlines()
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return [line]

@@ -90,7 +90,7 @@ def _is_locked(path: Path) -> bool:
     with path.open() as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):  # POSIX allows either
+        except BlockingIOError, PermissionError:  # POSIX allows either
             return True
     return False
 

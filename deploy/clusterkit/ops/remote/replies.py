@@ -6,7 +6,7 @@ take the place of one that is, which would then seem silent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.node_name import logical
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
     from clusterkit.ops.remote.management import Queue
 
-T = TypeVar("T")
 _CONTROL_QUEUE: Final = ".celery.pidbox"
 
 
@@ -40,7 +39,7 @@ def expected(cluster: Cluster) -> list[tuple[str, WorkerNode]]:
     return cluster.expected_nodes(listeners(cluster) if cluster.external else ())
 
 
-def from_all(cluster: Cluster, ask: Callable[[int], T], senders: Callable[[T], Collection[str]]) -> T:
+def from_all[T](cluster: Cluster, ask: Callable[[int], T], senders: Callable[[T], Collection[str]]) -> T:
     """Return ``ask(limit)``, raising the limit until no reply of the inventory's nodes is crowded out.
 
     ``senders`` returns the Celery node names in a result of ``ask``.

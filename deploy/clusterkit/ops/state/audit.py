@@ -90,7 +90,7 @@ class AuditEntry:
             values = json.loads(text)
             formats.AUDIT_LOG.check(values.get("format"), "an entry of the audit log")
             return cls(**{name: value for name, value in values.items() if name in _FIELDS})
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             return None
 
     def to_json(self) -> dict[str, Any]:
@@ -197,7 +197,7 @@ def validated(line: str) -> AuditEntry | None:
         entry = _adapter().validate_json(line, strict=True)
         datetime.fromisoformat(entry.since)
         formats.AUDIT_LOG.check(json.loads(line).get("format"), "a host's audit log")
-    except (ValueError, formats.NewerFormatError):
+    except ValueError, formats.NewerFormatError:
         return None
     return entry
 

@@ -174,5 +174,5 @@ def _digests(pem: str) -> set[str]:
 def _read(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
-    except (FileNotFoundError, PermissionError):  # the preflight reports the home of another user
+    except FileNotFoundError, PermissionError:  # the preflight reports the home of another user
         return ""

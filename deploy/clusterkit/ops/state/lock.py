@@ -118,7 +118,7 @@ def cluster_lock(
         stack.callback(_entry.reset, _entry.set(entry))
         try:
             yield entry
-        except (KeyboardInterrupt, ClusterkitError):
+        except KeyboardInterrupt, ClusterkitError:
             shared.check(cluster)  # a lost lock interrupts the command
             raise
 

@@ -240,7 +240,9 @@ def _delegate(app: Celery, notification: Notification, message: amqp.Message, er
     Unlike this process, a worker has the app's own result backend and serializers.
     """
     names = (*task_context.FIELDS, "chain", "chord", "group_index", "ignore_result")
-    fields = {name: notification.request.get(name) for name in names} | {"delivery_info": {}}
+    fields: dict[str, object] = {name: notification.request.get(name) for name in names} | {
+        "delivery_info": {}
+    }
     details = _details(notification, message, with_body=not _is_json(message))
     arguments = (fields, app.backend.prepare_exception(error), details)
     task_context.send_stand_in(app, notification.context, arguments, queue=notification.queue)
@@ -255,7 +257,7 @@ def _has_run_out_of_deliveries(notification: Notification, rejection: rejections
 
 def _signal_failure(app: Celery, notification: Notification, message: amqp.Message, error: Exception) -> None:
     """Make a worker send `task_failure`, which Celery omits for each delivery that it requeues."""
-    fields = {name: notification.request.get(name) for name in task_context.FIELDS}
+    fields: dict[str, object] = {name: notification.request.get(name) for name in task_context.FIELDS}
     # This process cannot decode every argument, so the worker takes them from the body.
     fields |= {"args": None, "kwargs": None, "errbacks": [], "delivery_info": {}}
     fields[errbacks.SIGNAL] = _details(notification, message, with_body=True)

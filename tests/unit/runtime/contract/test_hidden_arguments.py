@@ -19,4 +19,4 @@ def test_recognizes_records_wherever_celery_cut_them_without_repeating_its_work(
         edited = text.replace("pear", "****")
         assert hidden_arguments.mask(args, edited) == edited
     monkeypatch.delattr(saferepr, "saferepr")
-    assert not any(map(hidden_arguments.mask, calls, texts))
+    assert not any(map(hidden_arguments.mask, calls, texts, strict=True))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 from operator import getitem
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError, ValidationInfo, model_validator
 
@@ -16,7 +16,6 @@ from clusterkit.ops.inventory import env_files, yaml_source
 from clusterkit.ops.inventory.yaml_source import Document  # noqa: TC001
 
 _Keys = dict[str, Any]
-_Model = TypeVar("_Model", bound=BaseModel)
 
 
 def _mapping(value: Any, info: ValidationInfo) -> Any:
@@ -166,7 +165,7 @@ class Reader:
             raise ValueError(f"{name}:{problem.position.line or 1}: {problem.message}")
         return document, self._valid(_File, document)
 
-    def _valid(self, model: type[_Model], document: Document, *path: str) -> _Model:
+    def _valid[T: BaseModel](self, model: type[T], document: Document, *path: str) -> T:
         """Return the value at ``path``, after interpolation."""
         data = _expanded(reduce(getitem, path, document.data), self.variables, document, *path)
         try:

@@ -74,7 +74,7 @@ class Baseline:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
             facts = {name: HostFacts(**facts) for name, facts in content.pop("facts").items()}
             return cls(facts=facts, **content)
-        except (OSError, ValueError, KeyError, TypeError):  # missing, or written by another version
+        except OSError, ValueError, KeyError, TypeError:  # missing, or written by another version
             return None
 
     def save(self, cluster: Cluster) -> None:

@@ -181,7 +181,7 @@ class Copier:
                 else [stored_results.decode(stored) for stored in values]
             )
             state = decoded[0]["status"] if is_result else ""
-        except (ValueError, TypeError, KeyError):  # the cluster's backend could not read it either
+        except ValueError, TypeError, KeyError:  # the cluster's backend could not read it either
             self._done.add(key)
             self.unreadable += 1
             self._unreadable_groups.update([] if is_result else [_group_id(key)])

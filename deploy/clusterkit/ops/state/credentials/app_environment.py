@@ -258,7 +258,7 @@ def _read_secrets_file(path: Path, cluster: Cluster) -> dict[str, Any]:
         if problem := yaml_source.past_limit(path, stored):
             raise ValueError(f"{path}:{problem.position.line}: {problem.message}")
         content = yaml.safe_load(stored)
-    except (yaml.YAMLError, UnicodeDecodeError):
+    except yaml.YAMLError, UnicodeDecodeError:
         content = None
     if isinstance(content, dict):
         return content

@@ -108,7 +108,7 @@ def _copy_ca(cluster: Cluster, written: str, *, is_used: bool) -> str:
             f"{certificate}\n" for certificate in _CERTIFICATE.findall(path.read_text("ascii", "ignore"))
         )
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise ValueError(f"{path} has no certificate in PEM format") from None
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from None

@@ -35,7 +35,7 @@ def parse(pem: str, hosts: Collection[str]) -> OwnCertificate:
             load_pem_private_key(pem.encode(), None),
         )
         listed = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, TypeError, x509.ExtensionNotFound):
+    except ValueError, TypeError, x509.ExtensionNotFound:
         raise ValueError(
             "must be a server's certificate chain and its unencrypted private key, in PEM"
         ) from None

@@ -467,7 +467,7 @@ def _read_vault(cluster: Cluster) -> dict[str, Any]:
 def _decrypted(stored: bytes, secret: vault.Vault, path: Path) -> dict[str, Any]:
     try:
         content = yaml.safe_load(secret.decrypt(stored, path))
-    except (yaml.YAMLError, UnicodeDecodeError):
+    except yaml.YAMLError, UnicodeDecodeError:
         raise _damaged(path, "it is not valid YAML") from None  # the parser's error quotes the file
     try:
         formats.VAULT.check(content.get("format") if isinstance(content, dict) else None, path)
@@ -507,7 +507,7 @@ def _read_sealed(cluster: Cluster, key: str) -> _Sealed | None:
         return None
     try:
         return _Sealed(**json.loads(zlib.decompress(_cipher(key).decrypt(stored))))
-    except (InvalidToken, ValueError):
+    except InvalidToken, ValueError:
         raise PreflightError(
             f"{path_of(cluster)} does not match the hosts of cluster {cluster.name!r}: the cluster's secrets"
             " were replaced, or the cluster was recreated",

@@ -282,7 +282,7 @@ def _certificate(entry: Any, name: str, store: keystore.Section, *, key: bool = 
         certificate = Certificate(entry["certificate"], entry["key"])
         public = certificate.parsed.public_key()
         matches = not key or certificate.private_key().public_key() == public
-    except (LookupError, TypeError, AttributeError, ValueError, UnsupportedAlgorithm):
+    except LookupError, TypeError, AttributeError, ValueError, UnsupportedAlgorithm:
         # Drop the library's error, which may quote the file.
         raise store.damaged(
             f"the TLS certificate or key of {name} cannot be read: it is missing or invalid"
@@ -311,7 +311,7 @@ def _issued(
 def _is_reusable(certificate: Certificate, identity: Identity, ca: Certificate, now: datetime) -> bool:
     try:
         certificate.parsed.verify_directly_issued_by(ca.parsed)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     names = certificate.parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return set(names) == set(_names(identity)) and (

@@ -100,7 +100,7 @@ def _decrypted(encrypted: bytes, password: bytes) -> bytes | None:
 
     try:
         return bytes(library.decrypt(encrypted))
-    except (AnsibleError, ValueError):
+    except AnsibleError, ValueError:
         return None
 
 

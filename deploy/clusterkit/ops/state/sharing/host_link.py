@@ -12,7 +12,7 @@ import threading
 import time
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import ssh_errors
 from clusterkit.ops.state.sharing import host_agent
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-T = TypeVar("T")
 
 #: Seconds to wait for a host's reply. A lock holder also stops after this long without a majority's replies.
 TIMEOUT: Final = 30.0
@@ -58,7 +57,7 @@ class Link:
         self._used = 0.0
         threading.Thread(target=self._work, daemon=True, name=f"state-{host}").start()
 
-    def submit(self, job: Callable[[Link], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[Link], T]) -> Future[T]:
         """Queue ``job(self)`` for this host's thread. Only such jobs may use `connect` and `call`."""
         future: Future[T] = Future()
         self._jobs.put((future, job))

@@ -205,7 +205,7 @@ class Quorum:
             del view.problems[host]
         except LinkError as error:
             view.problems[host] = str(error)
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             view.problems[host] = f"/var/lib/clusterkit-state/{self.cluster.name}/state.json is invalid"
 
     def _check_version(self, kit: str) -> None:

@@ -66,7 +66,7 @@ class Snapshot(Model):
             try:
                 # `apply` ignores other files, and `old_cluster` has the better error for their versions.
                 valid = _is_safe(name, text) if name in FILES else self.kit.startswith("0.")
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except ValueError, LookupError, TypeError, AttributeError:
                 valid = False
             if not valid:
                 raise ValueError(f"the file {name!r} is not a deployment state file, or has invalid content")
@@ -150,7 +150,7 @@ def stamp(cluster: Cluster) -> Snapshot | None:
     """Return the metadata of the deployment state last read from or written to the hosts, or None."""
     try:
         return Snapshot.model_validate_json((cluster.state_dir / STAMP).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

@@ -341,7 +341,7 @@ def renew_tasks(app: Celery, settings: Container[str]) -> None:
     """
     tasks = list(registered_tasks(app).values())
     # Tasks inherit the values that Celery copied into a base class.
-    leaves = [*map(type, tasks), vars(app).get("Task", object)]
+    leaves: list[Any] = [*map(type, tasks), vars(app).get("Task", object)]
     for kind in {base for leaf in leaves for base in leaf.__mro__ if vars(base).get("__bound__")}:
         # Attributes that the class defined itself come before `__bound__`.
         copied = set(itertools.dropwhile(lambda name: name != "__bound__", vars(kind)))

@@ -51,7 +51,7 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
     _TUPLE: tuple,
     _ZONED: lambda parts: parts[0].replace(tzinfo=ZoneInfo(parts[1]), fold=parts[2]),
     numpy_values.MARKER: numpy_values.decode,
-    **{marker: lambda pairs, kind=kind: kind(dict(pairs)) for kind, marker in _MAPPINGS.items()},  # type: ignore[misc]
+    **{marker: lambda pairs, kind=kind: kind(dict(pairs)) for kind, marker in _MAPPINGS.items()},
 }
 #: Identifies the bytecode that this interpreter runs, as in `cpython-311`.
 _PYTHON: Final = sys.implementation.cache_tag

@@ -38,7 +38,7 @@ def lost_errors(connection: kombu.Connection) -> tuple[type[Exception], ...]:
 
     py-amqp calls an internal error (541) irrecoverable, but it is a fault of one node, such as a full disk.
     """
-    return (InternalError, *connection.recoverable_connection_errors)  # type: ignore[misc, unused-ignore]
+    return (InternalError, *connection.recoverable_connection_errors)  # type: ignore[arg-type, unused-ignore]
 
 
 def is_fault_of_node(error: Exception) -> bool:
@@ -73,7 +73,7 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
             connection.connect_timeout = min(usual or left, left)
         try:
             connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
-        except (IrrecoverableConnectionError, *connection.recoverable_connection_errors) as error:  # type: ignore[misc, unused-ignore]
+        except (IrrecoverableConnectionError, *connection.recoverable_connection_errors) as error:  # type: ignore[arg-type, unused-ignore]
             connection.maybe_switch_next()
             if not remaining or (give_up_at is not None and time.monotonic() >= give_up_at):
                 if isinstance(error, IrrecoverableConnectionError):

@@ -346,7 +346,7 @@ def store_client(
 def _master_pool(
     cluster: ClusterFile, addresses: list[Address], options: dict[str, Any], pool_options: dict[str, Any]
 ) -> ConnectionPool:
-    sentinels = _Sentinels(  # type: ignore[no-untyped-call]
+    sentinels = _Sentinels(
         [(address.host, address.port) for address in addresses],
         sentinel_kwargs={
             **options,

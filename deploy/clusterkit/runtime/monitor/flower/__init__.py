@@ -16,7 +16,7 @@ import logging
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import flower.urls
 from tornado import template, web
@@ -126,7 +126,7 @@ def edited_templates(folder: Path) -> dict[str, str]:
 def routes(site: Site) -> list[URLSpec]:
     """Return the kit's routes, followed by those of Flower that they do not replace."""
     replaced = {page.name for page in _PAGES}
-    listed = [
+    listed: list[URLSpec | tuple[Any, ...]] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": Path(__file__).parent / "static"}, name="kit"),
         web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder}),
         *api.ROUTES,

@@ -13,7 +13,7 @@ import json
 import logging
 import sqlite3
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import Attempt, State
@@ -142,7 +142,8 @@ def _attempt(values: dict[str, schema.SqlValue]) -> Attempt:
         state = State.FAILURE
     elif state == State.REQUEUED and values.get("detail", "").startswith("Deferred: "):
         state = State.DEFERRED
-    return Attempt(**values | {"state": State(state), "error": masking.masked(values.get("error", ""))})
+    changed: dict[str, Any] = {"state": State(state), "error": masking.masked(values.get("error", ""))}
+    return Attempt(**values | changed)
 
 
 def _add_tasks(database: sqlite3.Connection, tasks: Iterable[Task]) -> None:

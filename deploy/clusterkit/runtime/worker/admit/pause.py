@@ -108,9 +108,8 @@ class Pauses(Policy):
 
     def state(self) -> PauseState:
         """Return this worker's progress in pausing and resuming queues."""
-        running, reserved = (
-            snapshot(requests) if self.queues else set() for requests in (active_requests, reserved_requests)
-        )
+        running = snapshot(active_requests) if self.queues else set()
+        reserved = snapshot(reserved_requests) if self.queues else set()
         unstarted, tasks = {self.queue_of(each) for each in reserved - running}, self._consumer.task_consumer
         settling = (self.queues.keys() ^ self._stopped.keys()) | (self.queues.keys() & unstarted)
         settling |= {queue for queue, _ in tuple(self._held)}
