@@ -6,7 +6,6 @@ import importlib.util
 import os
 import platform
 import subprocess
-import sys
 import tarfile
 import tempfile
 import zipfile
@@ -253,7 +252,7 @@ def test_a_repair_leaves_the_intact_files_to_the_running_services(host: Host) ->
 
 
 def test_a_release_and_its_interpreter_survive_a_power_cut(host: Host, tmp_path: Path) -> None:
-    shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
+    shipped = interpreter.pinned("3.12", platform.machine())
     assert shipped
     host.python, host.helpers = shipped.archive(), {"flower": "kit"}
     with cutdisk.mounted(tmp_path) as disk:
@@ -317,7 +316,7 @@ def test_pruning_keeps_the_environments_of_kept_releases_and_of_running_processe
 
 
 def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release(host: Host) -> None:
-    shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
+    shipped = interpreter.pinned("3.12", platform.machine())
     assert shipped
     host.python, host.helpers = shipped.archive(), {"library": "same"}
     first = host.install("one", library="same")
@@ -352,7 +351,10 @@ def test_only_the_services_users_can_read_a_release_and_running_ones_keep_their_
 
     with tempfile.TemporaryDirectory(dir="/tmp") as top:
         Path(top).chmod(0o755)
-        host = Host(Path(top, "releases"), call)
+        # The tests' own interpreter may be in a private home.
+        host = Host(
+            Path(top, "releases"), call, python=interpreter.pinned("3.12", platform.machine()).archive()
+        )
         old = host.install("old")
         assert output(old, "daemon").returncode, "a local cluster's releases are the operator's alone"
         host.releases.chmod(0o755)

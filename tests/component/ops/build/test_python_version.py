@@ -20,7 +20,7 @@ from tests.component.ops.build.test_wheelhouse import wheel
 from tests.support.servers.ports import free_ports
 
 OWN = own_target()
-OTHER = "3.13" if OWN.python == "3.12" else "3.12"
+OTHER = "3.12"
 
 
 @pytest.mark.parametrize(
