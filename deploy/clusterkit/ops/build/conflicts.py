@@ -30,6 +30,7 @@ _DEPENDENT: Final = re.compile(rf"(?<!\S){_NAME}\S* depends? on (?!Python)")
 _NEWER_PYTHON: Final = re.compile(r"(?:does not satisfy|requires?) Python ?([>~=][\d.=]*\d)")
 _NEEDS_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* (?:depends? on|requires?) Python")
 _OTHER_PYTHON: Final = re.compile(rf"(?<!\S){_NAME}\S* ha(?:s|ve) no wheels with a matching Python")
+_INVALID: Final = re.compile(rf"(?<!\S){_NAME}\S* ha(?:s|ve) invalid metadata")
 _MISSING: Final = re.compile(
     rf"{_NAME} was not found in|there (?:is no version|are no versions) of {_NAME}"
     rf"|Because only {_NAME}(?![\w.-])\S* is available and (?:you require|\S+ depends on) \3[=<>!~\[]"
@@ -93,6 +94,9 @@ def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
     if other := _OTHER_PYTHON.search(text):
         title = f"{other[1]} is not available for Python {target.python}"
         return {other[1]}, title, f"set python in the inventory to a version that {other[1]} supports"
+    if invalid := _INVALID.search(text):
+        name = invalid[1]
+        return {name}, f"that version of {name} cannot be installed", f"require a newer version of {name}"
     if missing := _MISSING.search(text):
         name = next(filter(None, missing.groups()))
         title = f"{name if missing[1] else f'the required version of {name}'} is not in the package index"

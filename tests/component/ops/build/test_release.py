@@ -212,10 +212,8 @@ def test_rejects_a_missing_source(tmp_path: Path) -> None:
         build(tmp_path, "nowhere")
 
 
-def test_reports_a_celery_that_the_runtime_does_not_support(tmp_path: Path) -> None:
-    with pytest.raises(
-        ReleaseError, match=r"(?s)no version of celery .*clusterkit-runtime\S* depends on celery"
-    ):
+def test_advises_a_newer_version_of_a_package_with_invalid_metadata(tmp_path: Path) -> None:
+    with pytest.raises(ReleaseError, match=r"(?s)invalid metadata.*require a newer version of celery"):
         build(tmp_path, "celery==4.4.7")
 
 
