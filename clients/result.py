@@ -24,6 +24,8 @@ def main() -> None:
     parser.add_argument("--wait", action="store_true", help="wait for the result; exit 9 if the task fails")
     parser.add_argument("--timeout", type=float, metavar="SECONDS", help="maximum time to wait")
     options = parser.parse_args()
+    if not options.id:
+        parser.error("the id is empty")
     app = client.connect(cluster=options.cluster)
     result = app.GroupResult.restore(options.id) or app.AsyncResult(options.id)
     if not (options.wait or result.ready()):
