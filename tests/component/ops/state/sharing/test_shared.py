@@ -43,11 +43,12 @@ quorum._HEARTBEAT = 0.1
 
 @waiting.locking
 def command():
+    global cluster
     cluster = options.load("test")
     with lock.cluster_lock(cluster):
         print("held", *cluster.worker_nodes[0].hosts, flush=True)
         for line in sys.stdin:
-            exec(line)
+            exec(line, globals())
             print("done", flush=True)
 
 command(wait=True)
