@@ -13,7 +13,7 @@ import json
 import logging
 import sqlite3
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import Attempt, State
@@ -142,7 +142,10 @@ def _attempt(values: dict[str, schema.SqlValue]) -> Attempt:
         state = State.FAILURE
     elif state == State.REQUEUED and values.get("detail", "").startswith("Deferred: "):
         state = State.DEFERRED
-    changed: dict[str, Any] = {"state": State(state), "error": masking.masked(values.get("error", ""))}
+    changed: dict[str, schema.SqlValue] = {
+        "state": State(state),
+        "error": masking.masked(values.get("error", "")),
+    }
     return Attempt(**values | changed)
 
 
