@@ -75,7 +75,7 @@ __all__ = [
     "wait",
 ]
 #: The version of the whole kit. Both distributions read it from here.
-__version__ = "1.0.0rc4.dev0"
+__version__ = "1.0.0rc4"
 
 #: The module of each export that is not in `errors`.
 _MODULES = {
