@@ -29,10 +29,7 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 AS_ROOT = [] if os.geteuid() == 0 else ["sudo", "-n"]
-#: Only Debian unstable has the tests of the newest Python.
-UNSTABLE = (
-    "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian sid main"
-)
+KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 LONG_TARGETS = ("test-long", "test-release")
 #: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
 WEBLATE_BUILD_PACKAGES = (
@@ -138,8 +135,8 @@ def _provide_packages() -> None:
     try:
         cpython_tests.modules()
     except ModuleNotFoundError:
-        package = f"lib{cpython_tests.PYTHON}-testsuite"
-        _unpack(package, cpython_tests.UNPACKED, "the tests of the executor", source=UNSTABLE)
+        package = f"lib{cpython_tests.PYTHON}-testsuite"  # only Debian unstable has the newest Python
+        _unpack(package, cpython_tests.UNPACKED, "the tests of the executor", suite="sid")
 
 
 @contextlib.contextmanager
@@ -172,23 +169,28 @@ def _install(packages: str, purpose: str) -> None:
         _log(f"{packages} could not be installed, those tests will be skipped: {_last_error_line(error)}")
 
 
-def _unpack(package: str, place: Path, purpose: str, source: str = "") -> None:
+def _unpack(package: str, place: Path, purpose: str, suite: str = "") -> None:
     """Extract a package into ``place`` without installing it, so that its service is not started.
 
-    ``source`` is a line of a sources.list, to use instead of the machine's.
+    ``suite`` names another suite of this machine's Debian mirror.
     """
     _log(f"fetching {package} for {purpose}")
     try:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "lists").mkdir()
             apt = ["apt-get", f"--option=Dir::State::Lists={folder}/lists", f"--option=Dir::Cache={folder}"]
-            if source:
-                Path(folder, "own.list").write_text(source, encoding="ascii")
+            subprocess.run([*apt, "update"], check=False, capture_output=True)  # other sources may fail
+            if suite:
+                targets = [*apt, "indextargets", "--format=$(REPO_URI)", "Label: Debian"]
+                mirror = subprocess.check_output(targets, text=True).partition("\n")[0]
+                Path(folder, "own.list").write_text(
+                    f"deb [signed-by={KEYRING}] {mirror} {suite} main", "utf-8"
+                )
                 apt += [
                     f"--option=Dir::Etc::SourceList={folder}/own.list",
                     "--option=Dir::Etc::SourceParts=-",
                 ]
-            subprocess.run([*apt, "update"], check=False, capture_output=True)  # other sources may fail
+                subprocess.run([*apt, "update"], check=True, capture_output=True)
             subprocess.run([*apt, "download", package], cwd=folder, check=True, capture_output=True)
             (file,) = Path(folder).glob("*.deb")
             place.parent.mkdir(parents=True, exist_ok=True)  # a fresh clone has none
