@@ -18,11 +18,13 @@ from clusterkit.runtime import configure
 from clusterkit.runtime.compat.results.redis_client import Client
 from clusterkit.runtime.core.store import chords, offers
 from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.settle import commits
 from clusterkit.runtime.worker.settle.commits import Commits
 
 # A busy machine must not change the path that a task takes.
 batches.FAST_PATH_INTERVAL, offers.LONGEST, offers._SHORTEST_STEP = batches.SPAN, 3_600, 0
 chords._HEAD_START = int(os.environ.get("HEAD_START", chords._HEAD_START))
+commits.LATE = float(os.environ.get("LATE", commits.LATE))
 app = configure(Celery("commitapp"))
 app.conf.task_inherit_parent_priority = True
 RUNS = Path(os.environ["RUNS"])

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 from collections import Counter
@@ -24,7 +25,7 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.workflow import ERRBACKS
-from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
+from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE, WAIT_VARIABLE
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.util.watchdog import STOP_VARIABLE
 from tests.support.clusters import faults
@@ -170,18 +171,21 @@ def nodes(nodes_on: Callable[..., Nodes], single: Store) -> Nodes:
 
 
 @pytest.mark.gate
-def test_results_share_flushes_on_a_slow_disk(nodes: Nodes) -> None:
+def test_tasks_run_during_a_commit_and_their_results_share_flushes(nodes: Nodes) -> None:
+    """A group is what arrives during a commit. Its size would follow the machine's speed, unless held."""
     disk = nodes.store.disk
     assert disk
     nodes.send(1_000)
-    disk.delay(10)
-    try:
-        before, node = disk.flushes, nodes.start(prefetch=1)
-        nodes.wait_for_results()
-        # Two processes that store their own results need a flush for every two.
-        assert disk.flushes - before < 400
-    finally:
-        disk.delay(0)
+    node = nodes.start_held(prefetch=500, BLOCK="delivered", LATE="3600")
+    # A task that no other task follows stores its own result.
+    eventually(lambda: nodes.log(node).count("] received") == 1_000, what="the node has all messages")
+    (nodes.folder / "delivered").touch()
+    eventually(lambda: len(nodes.counts()) == 1_000, what="all tasks have run")
+    assert len(nodes.unstored()) > 500
+    before = disk.flushes
+    nodes.go()
+    nodes.wait_for_results()
+    assert 0 < disk.flushes - before < 50
     assert set(nodes.counts().values()) == {1}
     use = nodes.inspect(node, "stats")["clusterkit_group_commit"]
     assert use["finished"] > 500
@@ -191,6 +195,22 @@ def test_results_share_flushes_on_a_slow_disk(nodes: Nodes) -> None:
     )
     assert "echo" not in use["obstacles"]
     assert Counter(nodes.log(node).split())["succeeded"] == 1_000
+
+
+@pytest.mark.gate
+def test_a_node_raises_its_prefetch_on_a_slow_disk_and_stores_results_in_groups(nodes: Nodes) -> None:
+    disk = nodes.store.disk
+    assert disk
+    nodes.send(300)
+    disk.delay(10)
+    try:
+        # The prefetch covers `max_wait`. With the default, a busy machine can make every task too long.
+        node = nodes.start(prefetch=1, **{WAIT_VARIABLE: "10"})
+        nodes.wait_for_results()
+    finally:
+        disk.delay(0)
+    assert re.search(r"prefetching \d{2,} messages per process", nodes.log(node))
+    assert nodes.inspect(node, "stats")["clusterkit_group_commit"]["finished"]
 
 
 @pytest.mark.gate
