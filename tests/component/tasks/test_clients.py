@@ -76,6 +76,7 @@ def test_reports_a_missing_cluster(line: list[str], tmp_path: Path) -> None:
         (["submit.py", "tasks.probes.echo", "[1"], "ARGS is not JSON"),
         (["submit.py", "tasks.probes.echo", "7"], "did you mean '[7]'?"),
         (["submit.py"], "pass a task name or --list"),
+        (["result.py", ""], "the id is empty"),
         (["fibonacci.py", "many"], "invalid int value"),
         (["mandelbrot.py", "--out", "picture.txt"], "expected an image file name"),
         (["mandelbrot.py", "--out", "no/such/folder/x.png"], "in an existing folder"),

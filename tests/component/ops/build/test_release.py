@@ -212,6 +212,13 @@ def test_rejects_a_missing_source(tmp_path: Path) -> None:
         build(tmp_path, "nowhere")
 
 
+def test_reports_a_version_that_the_runtime_does_not_support(tmp_path: Path) -> None:
+    with pytest.raises(
+        ReleaseError, match=r"(?s)no version of redis .*clusterkit-runtime\S* depends on redis"
+    ):
+        build(tmp_path, "redis==4.6.0")
+
+
 def test_advises_a_newer_version_of_a_package_with_invalid_metadata(tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match=r"(?s)invalid metadata.*require a newer version of celery"):
         build(tmp_path, "celery==4.4.7")
