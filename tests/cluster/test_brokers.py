@@ -51,6 +51,20 @@ def test_rolling_broker_restart_loses_no_confirmed_task(cluster: LabCluster, app
     )
 
 
+@pytest.mark.gate
+def test_hosts_resume_the_forwarding_of_delayed_tasks(cluster: LabCluster, app: Celery) -> None:
+    """Two quick elections leave a queue in this state, but only rarely."""
+    workers = "supervisor:which_children(rabbit_fifo_dlx_sup)"
+    stop = f"[supervisor:terminate_child(rabbit_fifo_dlx_sup, P) || {{_, P, _, _}} <- {workers}]."
+    cluster.healthy()
+    before = cluster.broker_pids()
+    for host in before:
+        cluster.on(host, f"/opt/clusterkit/bin/rabbitmqctl eval '{stop}'")
+    result = app.send_task("tasks.probes.echo", ["ran"], queue="io", countdown=3)
+    assert client.wait(result, timeout=WAIT_TIMEOUT) == "ran"
+    assert cluster.broker_pids() == before
+
+
 @pytest.mark.long
 def test_refuses_broker_restart_while_another_broker_is_down_or_in_alarm(cluster: LabCluster) -> None:
     before = cluster.broker_pids()

@@ -82,6 +82,7 @@ class Host:
         self.answers: dict[str, str] = {}
         self.api: dict[str, Any] = {}
         self.actions: list[tuple[float, str]] = []
+        self.forwarding_watchers: list[float] = []
         self.environment = {"COMMAND": "ctl", "NODE": node("h1"), "REPLICATED": "yes"}
         self.environment["RUNTIME_DIRECTORY"] = str(directory)
         self.disk = SimpleNamespace(free=10**10)
@@ -99,7 +100,10 @@ class Host:
     def _evaluate(self, _: str, name: str, expression: str) -> str:
         if expression == QUERY:
             return self.answers.get(name.partition("@")[2][:2], "")
-        self.actions.append((self.now, self._names.get(expression, "other")))
+        if "clusterkit_forwarding" in expression:
+            self.forwarding_watchers.append(self.now)
+        else:
+            self.actions.append((self.now, self._names.get(expression, "other")))
         return "ok"
 
     def serve(self, running: str, version: str = "4.0.5", started: float = 0) -> None:
@@ -127,6 +131,15 @@ def test_reinstalls_majority_check_after_restart_despite_clock_change(host: Host
         host.wall_clock -= 3_600
         host.run(10)
     assert host.actions == [(10, "other"), (30, "other")]
+
+
+@pytest.mark.parametrize("version", ["4.0.5", "4.3.6"])
+def test_watches_the_forwarding_once_for_each_start_of_the_node(host: Host, version: str) -> None:
+    host.run(10)
+    for started in (0, 0, 35, 35):
+        host.serve("h1 h2 h3", version, started)
+        host.run(10)
+    assert host.forwarding_watchers == [20, 40]
 
 
 def test_publishes_the_phase_with_its_time(host: Host, tmp_path: Path) -> None:

@@ -11,6 +11,8 @@
   and rebuilds those that stay down from the other nodes.
 * With Mnesia, a majority waits forever for a node that does not return from a power cut. This script boots
   that majority if `broker_phase` can prove whose tables are the newest.
+* Two quick elections can leave a queue's leader without the process that forwards its delayed tasks and dead
+  letters (rabbitmq-server #16203, fixed in 4.2.7 and 4.3.1). This script starts it, as an election would.
 
 The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
 USER and PASSWORD (for the management API), CA (a file, or empty), COMMAND (rabbitmqctl), REPLICATED
@@ -93,6 +95,37 @@ spawn(fun() ->
     Watch(0)
 end).
 """
+# Runs inside the node, because no API lists these processes. It acts on a queue that two consecutive checks
+# find stranded, and exits with this service. A process that does not answer makes the check inconclusive.
+_RESUME_FORWARDING = """
+Stranded = fun() ->
+    Workers = supervisor:which_children(rabbit_fifo_dlx_sup),
+    Served = maps:from_list([{element(2, sys:get_state(Pid)), Pid} || {_, Pid, _, _} <- Workers]),
+    [Name || Queue <- rabbit_amqqueue:list_local_quorum_queues(),
+        Name <- [amqqueue:get_name(Queue)],
+        not maps:is_key(Name, Served),
+        {Group, _} <- [amqqueue:get_pid(Queue)],
+        ra_leaderboard:lookup_leader(Group) == {Group, node()},
+        {messages_dlx, Held} <- rabbit_quorum_queue:info(Queue, [messages_dlx]),
+        Held > 0]
+end,
+Resume = fun(Name) ->
+    logger:warning("Resuming the forwarding of ~ts", [rabbit_misc:rs(Name)]),
+    supervisor:start_child(rabbit_fifo_dlx_sup, [Name])
+end,
+Watch = fun Poll(Before) ->
+    timer:sleep(5000),
+    filelib:is_dir("/proc/SERVICE") orelse exit(normal),
+    Now = try Stranded() catch _:_ -> [] end,
+    [catch Resume(Name) || Name <- Now, lists:member(Name, Before)],
+    Poll(Now)
+end,
+spawn(fun() ->
+    register(clusterkit_forwarding_SERVICE, self()),
+    group_leader(whereis(init), self()),
+    Watch([])
+end).
+"""
 # The flag keeps the phase at `database stopped`, so that a restart opens the listeners again.
 _REFUSE_CLIENTS = """
 application:set_env(rabbit, clusterkit_refuses, true),
@@ -170,7 +203,8 @@ class Healer:
         self._environment, self._node = environment, environment["NODE"]
         self._phase = Phase.UNKNOWN
         self._partitioned_checks = self._stopped_member_checks = 0
-        self._majority_check_at = self._restarted_at = self._full_at = -math.inf
+        self._restarted_at = self._full_at = -math.inf
+        self._installed_at: dict[str, float] = {}
         self._back_off = 0.0
         self._chosen_at = math.inf
 
@@ -202,9 +236,11 @@ class Healer:
         if report.phase is Phase.DATABASE_STOPPED:
             self._restore_database(report, is_confirmed=previous is report.phase)
         elif has_api and in_khepri(own):
-            self._require_majority(own["uptime"] / 1000)
+            self._install(_SERVE_WITH_A_MAJORITY, own)
         else:
             self._rejoin(nodes_to_rejoin(self._node, nodes))
+        if has_api and report.phase is Phase.SERVING:
+            self._install(_RESUME_FORWARDING, own)
 
     def _publish(self, previous: Phase) -> None:
         if self._phase is not previous:
@@ -213,11 +249,11 @@ class Healer:
             line = f"phase={time.time():.0f} {self._phase}\n"
             durable.write(Path(self._environment["RUNTIME_DIRECTORY"], "phase"), line.encode(), 0o644)
 
-    def _require_majority(self, uptime: float) -> None:
-        """Install `_SERVE_WITH_A_MAJORITY` once for each start of the node."""
-        expression = _SERVE_WITH_A_MAJORITY.replace("SERVICE", str(os.getpid()))
-        if self._majority_check_at < time.monotonic() - uptime and self._evaluate(expression):
-            self._majority_check_at = time.monotonic()
+    def _install(self, watcher: str, own: dict[str, Any]) -> None:
+        """Start the Erlang process ``watcher`` once for each start of the node."""
+        is_missing = self._installed_at.get(watcher, -math.inf) < time.monotonic() - own["uptime"] / 1000
+        if is_missing and self._evaluate(watcher.replace("SERVICE", str(os.getpid()))):
+            self._installed_at[watcher] = time.monotonic()
 
     def _rejoin(self, gone: set[str]) -> None:
         self._partitioned_checks = self._partitioned_checks + 1 if gone else 0
