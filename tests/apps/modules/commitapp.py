@@ -1,11 +1,13 @@
 """An app whose node stops a group commit before the step `$HOLD`, until the file `go` exists.
 
-The node creates the file `held` when it has stopped. Each run is a line of `$RUNS`, as JSON.
+The node creates the file `held` when it has stopped, and `commands` then has each word of the commit on a
+line. Each run is a line of `$RUNS`, as JSON.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import os
 import time
@@ -18,11 +20,13 @@ from clusterkit.runtime import configure
 from clusterkit.runtime.compat.results.redis_client import Client
 from clusterkit.runtime.core.store import chords, offers
 from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.node import adaptive_prefetch
 from clusterkit.runtime.worker.settle import commits
 from clusterkit.runtime.worker.settle.commits import Commits
 
 # A busy machine must not change the path that a task takes.
 batches.FAST_PATH_INTERVAL, offers.LONGEST, offers._SHORTEST_STEP = batches.SPAN, 3_600, 0
+adaptive_prefetch._MIN_SAMPLE = 1
 chords._HEAD_START = int(os.environ.get("HEAD_START", chords._HEAD_START))
 commits.LATE = float(os.environ.get("LATE", commits.LATE))
 app = configure(Celery("commitapp"))
@@ -41,6 +45,7 @@ def hold(step: str, commands: list[list[bytes]]) -> None:
     """Stop before ``step``. With `$MEMBERS`, only a group that has a chord's member does."""
     is_wanted = "MEMBERS" not in os.environ or any(b"member" in b"".join(command) for command in commands)
     if os.environ.get("HOLD") == step and is_wanted and not HELD.exists():
+        RUNS.with_name("commands").write_bytes(b"\n".join(itertools.chain(*commands)))
         HELD.touch()
         wait_for(GO)
 
@@ -100,7 +105,7 @@ def read_state(task: Any, *_: Any, **__: Any) -> None:
 
 
 app.task(echo, name="echo", bind=True)
-app.task(echo, name="limited", bind=True, time_limit=3)
+app.task(echo, name="limited", bind=True, time_limit=10)
 app.task(echo, name="on_success", bind=True, on_success=read_state)
 app.task(echo, name="after_return", bind=True, after_return=read_state)
 

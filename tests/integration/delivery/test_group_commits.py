@@ -194,7 +194,7 @@ def test_tasks_run_during_a_commit_and_their_results_share_flushes(nodes: Nodes)
         "after_return",
     )
     assert "echo" not in use["obstacles"]
-    assert Counter(nodes.log(node).split())["succeeded"] == 1_000
+    eventually(lambda: nodes.log(node).split().count("succeeded") == 1_000, what="each success is logged")
 
 
 @pytest.mark.gate
@@ -284,10 +284,11 @@ def test_a_late_result_counts_as_running_and_a_warm_shutdown_waits_for_it(nodes:
     node = nodes.start_held()
     pool = nodes.pool(node)
     eventually(lambda: len(nodes.inspect(node, "active")) > len(pool), what="the late tasks are listed")
-    # The oldest task has returned, so the signal would hit another task.
-    oldest = min(nodes.inspect(node, "active"), key=lambda task: task["time_start"])["id"]
-    nodes.revoke(node, [oldest], terminate=True, signal="KILL")
-    assert nodes.app.backend.client.zscore(revokes.KEY, revokes.RUNS + oldest), "it must not seem revoked"
+    # A task of the held commit has returned, so the signal would hit another task.
+    keys, key_of = (nodes.folder / "commands").read_bytes().split(), nodes.app.backend.get_key_for_task
+    late = next(task["id"] for task in nodes.inspect(node, "active") if key_of(task["id"]) in keys)
+    nodes.revoke(node, [late], terminate=True, signal="KILL")
+    assert nodes.app.backend.client.zscore(revokes.KEY, revokes.RUNS + late), "it must not seem revoked"
     assert nodes.pool(node) == pool
     nodes.stop(node)
     eventually(lambda: not any(map(psutil.pid_exists, pool)), what="the pool has stopped")

@@ -42,18 +42,19 @@ LIVE = {
     ],
 }
 ECHO, FAIL, SLEEP = (f"tasks.probes.{name}" for name in ("echo", "fail", "sleep"))
+#: Measures a task's link without the banner. It is one call, because an update restores the banner.
+BOTTOM_OF_LINK = """(name) => {
+    document.querySelector('[aria-label=Problems]')?.remove();
+    const links = [...document.querySelectorAll('table[aria-label=Tasks] a')];
+    return links.find((link) => link.innerText.includes(name)).getBoundingClientRect().bottom;
+}"""
 
 
 @pytest.fixture(scope="module")
 def page(cluster: LiveCluster, app: Celery) -> Iterator[Page]:
     """Ann's tab."""
     with browser.opened(urls.flower(cluster.model), "ann", secrets.of(cluster.model).flower["ann"]) as tab:
-
-        def is_recording() -> bool:
-            app.send_task(ECHO, ["hello"], queue="default").get(timeout=WAIT_TIMEOUT)
-            return ECHO in tab.request.get("/tasks?search=hello").text()
-
-        eventually(is_recording, what="the history records", cluster=cluster, every=1)
+        browser.wait_until_recording(tab, app)
         yield tab
 
 
@@ -141,16 +142,16 @@ def test_failures_are_grouped_by_cause_and_a_dropped_group_closes_until_it_is_re
         page.get_by_label("Failures by cause").locator("li"),
     )
     shows(page, failed, "Retry all 5")
+    page.reload()  # the groups were read before that total
     assert [text.split()[0] for text in groups.all_inner_texts()] == ["3", "2"]
     assert re.search(r"tasks/probes\.py:\d+ in fail", groups.first.inner_text())
     listed = json.loads(cluster.make("failed-list", f"SEARCH={mark}", "JSON=1").stdout)
     assert [group["count"] for group in listed["groups"]] == [3, 2]
     for width, height in ((390, 844), (1280, 720)):
         page.set_viewport_size({"width": width, "height": height})
-        page.evaluate("document.querySelector('[aria-label=Problems]')?.remove()")
-        first = page.get_by_role("table", name="Tasks").get_by_role("link", name=FAIL).first.bounding_box()
-        assert first
-        assert first["y"] + first["height"] < height, "the first failed task is on the first screen"
+        assert 0 < page.evaluate(BOTTOM_OF_LINK, FAIL) < height, (
+            "the first failed task is on the first screen"
+        )
     browser.check_layout(page, "actions-failed")
 
     said = press(page, "Drop group", "Drop")

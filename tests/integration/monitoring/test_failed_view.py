@@ -96,12 +96,7 @@ def failing(cluster: LocalCluster, app: Celery) -> Iterator[Failing]:
 def page(cluster: LocalCluster, app: Celery) -> Iterator[Page]:
     password = secrets.of(cluster.model).flower["admin"]
     with browser.opened(f"http://127.0.0.1:{cluster.model.ports.flower}", "admin", password) as tab:
-
-        def is_recording() -> bool:
-            app.send_task("tasks.probes.echo", ["hello"]).get(timeout=WAIT_TIMEOUT)
-            return "tasks.probes.echo" in tab.request.get("/tasks?search=hello").text()
-
-        eventually(is_recording, what="the history records", cluster=cluster, every=1)
+        browser.wait_until_recording(tab, app)
         errors: list[str] = []
         tab.on("pageerror", lambda error: errors.append(error.message))
         yield tab

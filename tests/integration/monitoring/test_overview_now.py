@@ -14,6 +14,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import probes
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.contract import counters
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually, suspended
@@ -30,11 +31,12 @@ NODE, SLEEP = "default@localhost", "tasks.probes.sleep"
 
 
 @pytest.fixture(scope="module")
-def tab(cluster: LiveCluster) -> Iterator[Page]:
+def tab(cluster: LiveCluster, app: Celery) -> Iterator[Page]:
     errors: list[str] = []
     with browser.opened(
         urls.flower(cluster.model), "admin", secrets.of(cluster.model).flower["admin"]
     ) as page:
+        browser.wait_until_recording(page, app)
         page.on("pageerror", lambda error: errors.append(error.message))
         yield page
     assert not errors
@@ -129,6 +131,11 @@ def test_names_the_task_that_blocks_a_queue_and_counts_no_probes(
     row.filter(has_text="late").filter(has_text=f"{SLEEP} × 2").wait_for()  # noqa: RUF001
     browser.check_layout(tab, "overview-stuck")
 
+    with session.store(cluster.model) as store:  # the page may know from the rate alone
+        eventually(
+            lambda: getattr(counters.read(store).get(NODE), "standstill", None),
+            what="the node reports its standstill",
+        )
     waiting = cluster.waiting("default")
     assert not probes.probe(
         session.operator_app(cluster.model), cluster.model, deadline=3, but=["cpu", "io"]

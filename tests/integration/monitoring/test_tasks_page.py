@@ -50,12 +50,7 @@ def login(cluster: LiveCluster) -> tuple[str, str, str]:
 @pytest.fixture(scope="module")
 def page(login: tuple[str, str, str], cluster: LiveCluster, app: Celery) -> Iterator[Page]:
     with browser.opened(*login) as tab:
-
-        def is_recording() -> bool:
-            app.send_task(ECHO, ["hello"]).get(timeout=WAIT_TIMEOUT)
-            return ECHO in tab.request.get("/tasks?search=hello").text()
-
-        eventually(is_recording, what="the history records", cluster=cluster, every=1)
+        browser.wait_until_recording(tab, app)
         yield tab
 
 

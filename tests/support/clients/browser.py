@@ -10,11 +10,12 @@ from pathlib import Path
 
 import httpx
 import pytest
+from celery import Celery
 from playwright.sync_api import Page, sync_playwright
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 #: These flags stop Chromium's start-up network requests, which may be blocked.
 _QUIET = [
@@ -45,6 +46,16 @@ def opened(url: str, user: str, password: str) -> Iterator[Page]:
         context.set_default_timeout(WAIT_TIMEOUT * 1_000)
         yield context.new_page()
         browser.close()
+
+
+def wait_until_recording(page: Page, app: Celery) -> None:
+    """Send tasks until the history has one. Flower serves pages before its recorder receives events."""
+
+    def is_recording() -> bool:
+        app.send_task("tasks.probes.echo", ["hello"], queue="default").get(timeout=WAIT_TIMEOUT)
+        return "tasks.probes.echo" in page.request.get("/tasks?search=hello").text()
+
+    eventually(is_recording, what="the history records", every=1)
 
 
 def confirm(page: Page, button: str) -> None:
