@@ -15,6 +15,8 @@ from tests.support.commands.maketargets import MAKE
 from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 
+CTL = "/opt/clusterkit/bin/rabbitmqctl"
+
 
 def publish_during(
     cluster: LabCluster, app: Celery, target: str, *variables: str
@@ -54,21 +56,26 @@ def test_rolling_broker_restart_loses_no_confirmed_task(cluster: LabCluster, app
 @pytest.mark.gate
 def test_hosts_resume_the_forwarding_of_delayed_tasks(cluster: LabCluster, app: Celery) -> None:
     """Two quick elections leave a queue in this state, but only rarely."""
-    workers = "supervisor:which_children(rabbit_fifo_dlx_sup)"
-    stop = f"[supervisor:terminate_child(rabbit_fifo_dlx_sup, P) || {{_, P, _, _}} <- {workers}]."
+
+    def count(expression: str) -> int:
+        """Evaluate ``expression`` for each forwarding process P on every broker, and count them."""
+        each = f"length([{expression} || {{_, P, _, _}} <- supervisor:which_children(rabbit_fifo_dlx_sup)])."
+        return sum(int(cluster.on(host, f"{CTL} --quiet eval '{each}'")) for host in before)
+
     cluster.healthy()
     before = cluster.broker_pids()
-    for host in before:
-        cluster.on(host, f"/opt/clusterkit/bin/rabbitmqctl eval '{stop}'")
+    stopped = count("supervisor:terminate_child(rabbit_fifo_dlx_sup, P)")
+    assert stopped
     result = app.send_task("tasks.probes.echo", ["ran"], queue="io", countdown=3)
     assert client.wait(result, timeout=WAIT_TIMEOUT) == "ran"
+    eventually(lambda: count("P") >= stopped, what="the idle queues have resumed too", cluster=cluster)
     assert cluster.broker_pids() == before
 
 
 @pytest.mark.long
 def test_refuses_broker_restart_while_another_broker_is_down_or_in_alarm(cluster: LabCluster) -> None:
     before = cluster.broker_pids()
-    ctl = "/opt/clusterkit/bin/rabbitmqctl set_vm_memory_high_watermark"
+    ctl = f"{CTL} set_vm_memory_high_watermark"
     try:
         cluster.on("h3", f"{ctl} 0.00001")
         eventually(cluster.has_memory_alarm, what="there is an alarm", cluster=cluster)
@@ -93,7 +100,7 @@ def test_partitioned_broker_rejoins_automatically(cluster: LabCluster) -> None:
     """RabbitMQ 4.0 stays partitioned forever after a disconnection too short for it to detect."""
     before = cluster.broker_pids()
     blip = "[erlang:disconnect_node(N) || N <- nodes()]."
-    cluster.on("h3", f"/opt/clusterkit/bin/rabbitmqctl eval '{blip}'")
+    cluster.on("h3", f"{CTL} eval '{blip}'")
     eventually(
         lambda: cluster.broker_pids()["h3"] not in {before["h3"], 0},
         every=2,

@@ -98,6 +98,10 @@ end).
 # Runs inside the node, because no API lists these processes. It acts on a queue that two consecutive checks
 # find stranded, and exits with this service. A process that does not answer makes the check inconclusive.
 _RESUME_FORWARDING = """
+Strategy = fun(Queue) ->
+    Prefer = fun(_Policy, Argument) -> Argument end,
+    rabbit_queue_type_util:args_policy_lookup(<<"dead-letter-strategy">>, Prefer, Queue)
+end,
 Stranded = fun() ->
     Workers = supervisor:which_children(rabbit_fifo_dlx_sup),
     Served = maps:from_list([{element(2, sys:get_state(Pid)), Pid} || {_, Pid, _, _} <- Workers]),
@@ -106,8 +110,7 @@ Stranded = fun() ->
         not maps:is_key(Name, Served),
         {Group, _} <- [amqqueue:get_pid(Queue)],
         ra_leaderboard:lookup_leader(Group) == {Group, node()},
-        {messages_dlx, Held} <- rabbit_quorum_queue:info(Queue, [messages_dlx]),
-        Held > 0]
+        Strategy(Queue) == <<"at-least-once">>]
 end,
 Resume = fun(Name) ->
     logger:warning("Resuming the forwarding of ~ts", [rabbit_misc:rs(Name)]),
