@@ -252,7 +252,7 @@ def test_a_terminate_that_the_pool_cannot_carry_out_is_pending_and_partly_done(
 def test_a_retry_says_what_holds_for_its_chord(page: Page, app: Celery, mark: str) -> None:
     def confirmation(task_id: str) -> str:
         shows(page, f"/task/{task_id}", "FAILED", "Retry")
-        page.get_by_role("button", name="Retry").click()
+        browser.follow(page.get_by_role("button", name="Retry"))
         return page.locator(".kit-confirm").inner_text()
 
     def send(**other: Any) -> tuple[str, str, str]:
@@ -321,7 +321,7 @@ def test_run_now_warns_of_a_paused_queue_and_is_found_by_its_task(page: Page, cl
     cluster.make("queue-pause", "QUEUE=default", "REASON=by a command")
     assert [outcome for _, outcome in audited(page, "by a command")] == ["done"]
     shows(page, "/schedule", "Active scheduler:", "echo-every-minute")
-    page.get_by_role("button", name="Run now: echo-every-minute").click()
+    browser.follow(page.get_by_role("button", name="Run now: echo-every-minute"))
     assert "It will wait" in page.locator(".kit-confirm").inner_text()
     browser.confirm(page, "Run now")
     sent = re.match(r"Done\. Sent echo-every-minute as task (\S+)\.", ended(page))

@@ -167,7 +167,7 @@ def test_counts_the_messages_that_the_history_lacks(page: Page, failing: Failing
 def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
     def ask() -> dict[str, Any]:
         show(page, f"search={failing.mark}", number)
-        page.get_by_role("button", name="Retry all").click()
+        browser.follow(page.get_by_role("button", name="Retry all"))
         page.get_by_role("heading", name=f"Retry {number:,} failed tasks?").wait_for()
         fields = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
         return {**fields, "confirmed": "yes"}

@@ -206,8 +206,7 @@ def search(page: Page, cluster: LocalCluster, words: str, number: int) -> None:
 
     def listed() -> bool:
         page.get_by_role("searchbox").fill(words)
-        with page.expect_navigation():
-            page.get_by_role("button", name="Search").click()
+        browser.follow(page.get_by_role("button", name="Search"))
         return page.get_by_role("table", name="Tasks").locator("tbody tr").count() == number
 
     eventually(listed, what=f"{number} messages match {words}", cluster=cluster, every=0.5)
@@ -329,7 +328,7 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     reload_until(page, row, cluster)
     reload_until(page, page.get_by_text("Active scheduler:"), cluster)
     browser.check_layout(page, "schedule")
-    row.get_by_role("button", name="Run now").click()
+    browser.follow(row.get_by_role("button", name="Run now"))
     form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
     browser.confirm(page, "Run now")
     task_id = page.get_by_role("status").inner_text().partition(" as task ")[2].partition(".")[0]

@@ -71,8 +71,7 @@ def test_finds_a_queued_task_by_its_argument_and_revokes_a_selection(
     other = app.send_task(ECHO, ["ann@example.org"], argsrepr="(***)", queue="cpu").id
     wait_for(page, "/tasks?state=waiting&queue=cpu", "3 listed of 3 waiting in the broker.")
     page.get_by_role("searchbox").fill("ann@example.org")
-    with page.expect_navigation():
-        page.get_by_role("button", name="Search").click()
+    browser.follow(page.get_by_role("button", name="Search"))
     assert page.locator(".kit-badge").all_inner_texts() == ["○ WAITING"] * 2
     assert not page.locator("#injected").count()
     browser.check_layout(page, "tasks-waiting")
@@ -111,8 +110,7 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     assert "REVOKED" in page.request.get(f"/tasks?search={task_id}").text(), "the badge changes at once"
     assert "REVOKED" in wait_for(page, "/tasks?state=revoked&search=1042", "1 task.").inner_text()
     assert task_id not in page.request.get("/tasks?state=delayed").text()
-    with page.expect_navigation():
-        row.get_by_role("link", name=ECHO).click()
+    browser.follow(row.get_by_role("link", name=ECHO))
     assert "REVOKED" in page.locator("h1").inner_text()
 
 
@@ -136,8 +134,7 @@ def test_filters_by_error_name_and_period_and_pages_through_the_matches(page: Pa
     path = "/tasks?search=RuntimeError+declin*&state=failed&name=tasks.probes.fail"
     rows = wait_for(page, f"{path}&since=1h&limit=2", "3 tasks.")
     assert rows.count() == 2
-    with page.expect_navigation():
-        page.get_by_role("link", name="Older").click()
+    browser.follow(page.get_by_role("link", name="Older"))
     assert rows.count() == 1
     wait_for(page, f"{path}&until={time.time() - 3_600:.0f}", "No task in the history matches")
     wait_for(page, f"{path}&since=2027-01-02&until=2027-01-02", "the period is empty")
@@ -159,8 +156,7 @@ def test_the_numbers_of_a_queue_and_a_node_lead_to_a_running_task_and_its_age(
     try:
         for path in ("/queues", "/workers"):
             page.goto(path)
-            with page.expect_navigation():
-                page.locator("tr", has_text="default").locator("[data-label=Running] a").click()
+            browser.follow(page.locator("tr", has_text="default").locator("[data-label=Running] a"))
             row = page.locator("tr", has=page.locator(f"a[href='/task/{task_id}']"))
             row.filter(has_text="▸ RUNNING").get_by_text("so far").wait_for()
             assert page.locator("[aria-current=page]", has_text="Running 1").count()

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 from celery import Celery
-from playwright.sync_api import Page, sync_playwright
+from playwright.sync_api import Locator, Page, sync_playwright
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
@@ -58,11 +58,17 @@ def wait_until_recording(page: Page, app: Celery) -> None:
     eventually(is_recording, what="the history records", every=1)
 
 
+def follow(control: Locator) -> None:
+    """Click a link or a button, and wait for the whole new page. An element is empty until it is parsed."""
+    with control.page.expect_navigation():
+        control.click()
+
+
 def confirm(page: Page, button: str) -> None:
     """Wait for the page that asks for confirmation, and press its ``button``."""
     page.locator(".kit-confirm").wait_for()
-    with page.expect_navigation():
-        page.locator(".kit-confirm").get_by_role("button", name=button).click()
+    page.wait_for_load_state()
+    follow(page.locator(".kit-confirm").get_by_role("button", name=button))
 
 
 def check_layout(page: Page, name: str) -> None:
