@@ -1,5 +1,6 @@
 ---
 # A drained node refuses clients and keeps its queue members offline until it is restarted or revived.
+# A booting node still has the mark, which it clears itself. Reviving it would fail.
 - name: Check whether the node is drained
   ansible.builtin.command:
     argv:
@@ -8,7 +9,7 @@
       - --timeout
       - "60"
       - eval
-      - rabbit_maintenance:is_being_drained_local_read(node()).
+      - rabbit:is_running() andalso rabbit_maintenance:is_being_drained_local_read(node()).
   changed_when: false
   # A stopped node is not drained.
   failed_when: false
