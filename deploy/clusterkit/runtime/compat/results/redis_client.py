@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import ssl
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import redis.exceptions
 from redis.backoff import NoBackoff
@@ -17,6 +17,7 @@ from redis.sentinel import SentinelManagedConnection, SentinelManagedSSLConnecti
 
 if TYPE_CHECKING:
     import socket
+    from collections.abc import Callable, Sequence
 
 CONNECTION_ERRORS: Final = (redis.exceptions.ConnectionError, redis.exceptions.TimeoutError, OSError)
 #: Connection options that turn off CLIENT SETINFO, which Redis 7.0 lacks and the ACLs deny.
@@ -96,6 +97,43 @@ class _Pipeline(redis.client.Pipeline):
         connection.disconnect()
         if self.watching:  # the new connection would not watch the keys
             raise redis.exceptions.WatchError(str(error))
+
+
+class Confirmation(NamedTuple):
+    """Ends each transaction that has one of the commands ``writes``."""
+
+    writes: frozenset[str]
+    commands: Sequence[tuple[Any, ...]]
+    """Added to the transaction. Their replies are dropped."""
+    wait: Callable[[Any], None]
+    """Called with the connection after the transaction. If it raises, the retry policy may repeat both."""
+
+
+class ConfirmingClient(Client):
+    """A client whose writing transactions end with ``confirmation``, on their own connection."""
+
+    def __init__(self, pool: redis.ConnectionPool, confirmation: Confirmation) -> None:
+        super().__init__(connection_pool=pool)
+        self._confirmation = confirmation
+
+    def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> _Pipeline:  # noqa: FBT001, FBT002
+        """Return a pipeline that is retried as a whole, until it is confirmed."""
+        pipeline = _ConfirmedPipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+        pipeline.confirmation = self._confirmation
+        return pipeline
+
+
+class _ConfirmedPipeline(_Pipeline):
+    confirmation: Confirmation
+
+    def _execute_transaction(self, connection: Any, commands: Any, raise_on_error: Any) -> list[Any]:
+        writes, more, wait = self.confirmation
+        if writes.isdisjoint(words[0] for words, _ in commands):
+            return super()._execute_transaction(connection, commands, raise_on_error)
+        extended = [*commands, *((words, {}) for words in more)]
+        replies = super()._execute_transaction(connection, extended, raise_on_error)
+        wait(connection)
+        return replies[: len(commands)]
 
 
 class _RetriesLogin:

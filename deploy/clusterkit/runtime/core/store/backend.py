@@ -38,12 +38,11 @@ from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store import masked_results, overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
     failing_if_full,
-    retry_timeout_of,
     store_addresses,
-    store_client,
     without_retries,
 )
 from clusterkit.runtime.core.store.encoding import EncodingBackend
+from clusterkit.runtime.core.store.schedule_client import schedule_client
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -86,9 +85,8 @@ def attach(app: Celery, cluster: ClusterFile) -> None:
         # The app's modules have used RedBeat already, which caches the app's own settings.
         vars(app).update(redbeat_conf=type(used)(app), redbeat_sentinel=None)
         vars(app).update(clusterkit_early_redbeat=hasattr(app, "redbeat_redis"))
-    # RedBeat 2.4 keeps its client in this attribute. Its own Sentinel client would reconnect for every
-    # schedule entry, and give up during a failover.
-    app.redbeat_redis = store_client(cluster, retry_for=retry_timeout_of(cluster), decode_responses=True)  # type: ignore[attr-defined, unused-ignore]
+    # RedBeat 2.4 keeps its client in this attribute.
+    app.redbeat_redis = schedule_client(cluster)  # type: ignore[attr-defined, unused-ignore]
     if cluster.app_backend:
         signals.task_postrun.connect(_copy_result)
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.core.store.offers import Write
 
 #: Milliseconds in which a replica must confirm a write.
-_CONFIRM_TIMEOUT = 2_000
+CONFIRM_TIMEOUT = 2_000
 #: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
 _REPLICA_TIMEOUT_MS = 4_000
 #: The size limit of `try_together`, which copies the value several times.
@@ -159,12 +159,12 @@ class ReplicatedBackend(BaseBackend):
     @property
     def _wait(self) -> list[list[bytes]]:
         replicas = self.cluster.confirming_replicas
-        return [[b"WAIT", b"%d" % replicas, b"%d" % _CONFIRM_TIMEOUT]] if replicas else []
+        return [[b"WAIT", b"%d" % replicas, b"%d" % CONFIRM_TIMEOUT]] if replicas else []
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT to ``pipe``, if the store is replicated."""
         if self.cluster.store_is_replicated:
-            pipe.execute_command("WAIT", self.cluster.confirming_replicas, _CONFIRM_TIMEOUT)
+            pipe.execute_command("WAIT", self.cluster.confirming_replicas, CONFIRM_TIMEOUT)
 
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, counts too few replicas."""

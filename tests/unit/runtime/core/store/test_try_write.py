@@ -150,7 +150,7 @@ def test_a_write_needs_a_replicas_confirmation(tmp_path: Path, monkeypatch: pyte
             store.processes[address].kill()
             store.processes[address].wait()
         store.admin(master).config_set("min-replicas-to-write", 0)
-        monkeypatch.setattr(replication, "_CONFIRM_TIMEOUT", 10)
+        monkeypatch.setattr(replication, "CONFIRM_TIMEOUT", 10)
         assert not backend.try_write(KEY, "2")
         assert backend.get(KEY) == b"2"
         # As for a chord's member: another write than that of the result.
