@@ -130,7 +130,7 @@ class _ConfirmedPipeline(_Pipeline):
         writes, more, wait = self.confirmation
         if writes.isdisjoint(words[0] for words, _ in commands):
             return super()._execute_transaction(connection, commands, raise_on_error)
-        extended = [*commands, *((words, {}) for words in more)]
+        extended: list[Any] = [*commands, *((words, {}) for words in more)]
         replies = super()._execute_transaction(connection, extended, raise_on_error)
         wait(connection)
         return replies[: len(commands)]
