@@ -45,6 +45,7 @@ target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
 | `Channel.prepare_message` | Carry a call's custom options in a header, and refuse an oversized message. |
 | `Channel.queue_declare` | Declare the cluster's queues passively, as the producer's permissions require. |
 | `channel.error_for_code` | Name the inventory key that grants a refused queue. |
+| `Celery.redbeat_redis` | Make a change of a RedBeat entry wait for the store's replicas. |
 
 ## In the command
 

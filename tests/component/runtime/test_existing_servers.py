@@ -19,7 +19,7 @@ from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.core.publish import deadline, pipeline
 from clusterkit.runtime.core.store import backend
-from clusterkit.runtime.core.store.connection import NotConfirmedError
+from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.errors import MessageTooLargeError
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually

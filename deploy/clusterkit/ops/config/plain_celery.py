@@ -16,6 +16,7 @@ from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core.config import url_variables
+from clusterkit.runtime.core.store import chord_state
 from clusterkit.runtime.core.store.connection import store_addresses
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ _COPIED: Final = (
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
     *("core/publish/deadline", "core/publish/connecting", "core/causes", "contract/message_size", "errors"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),
+    *("core/store/exported_backends", "core/store/confirmation", "compat/results/redis_client"),
 )
 #: How those files import each other. Their copies share one package.
 _IMPORT: Final = re.compile(r"^from clusterkit\.runtime[\w.]* ", re.MULTILINE)
@@ -73,6 +75,8 @@ priority_order = "$priority_order"
 publish_deadline = $publish_deadline
 max_message_size = $max_message_size
 is_balanced = $is_balanced
+confirming_replicas = $confirming_replicas
+chord_kept = $chord_kept
 
 if priority_order == "redis" and f"{__package__}.loader" not in sys.modules:
     warnings.warn(
@@ -128,6 +132,8 @@ def texts(
             publish_deadline=PUBLISH_DEADLINE,
             max_message_size=file.max_message_size,
             is_balanced=bool(file.existing_broker),
+            confirming_replicas=file.confirming_replicas,
+            chord_kept=chord_state.KEPT,
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
         ),
         **{

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from celery.backends import base
 
-from clusterkit.ops.config import cluster_files, plain_celery
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.state.credentials import pki
-from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import SENT
 from tests.support.clients import nodeclient
 from tests.support.inputs import vaults
 from tests.support.servers.resultstore import ADDRESSES, Store, cluster_file, wait_until
 from tests.support.stock import stockcelery
+from tests.support.stock.stockcelery import export
 
 READ = """
 from celery import Celery
@@ -60,12 +60,6 @@ class TlsStore(Store):
 
     def admin(self, address: str, port: int = 0, user: str = "operator", **more: Any) -> Any:
         return super().admin(address, port, user, ssl=True, ssl_ca_certs=self.home / "ca-cert", **more)
-
-
-def export(producer: Producer, file: ClusterFile, folder: Path) -> None:
-    for name, text in plain_celery.texts(producer, file, str(folder)).items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text)
 
 
 @pytest.mark.parametrize("replicated", [False, True], ids=["one server", "Sentinel"])

@@ -102,6 +102,12 @@ class Loader(AppLoader):
         self.deployed_routes = self._settings.pop("task_routes")
         self.queues = self._settings.pop("task_queues")
         self.has_redis_order = module.priority_order == "redis"
+        self.confirming_replicas, self.chord_kept = module.confirming_replicas, module.chord_kept
+        if "result_backend" in self._settings:  # otherwise the app keeps its own backend
+            classes = {"redis": "RedisBackend", "rediss": "RedisBackend", "sentinel": "SentinelBackend"}
+            self.override_backends = {
+                scheme: f"{__package__}.exported_backends:{name}" for scheme, name in classes.items()
+            }
         _apps.add(app)
         signals.before_task_publish.connect(_add_publish_time)
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
@@ -116,6 +122,10 @@ class Loader(AppLoader):
         amqp.AMQP._create_task_sender = _create_sender
         amqp.AMQP.Queues = _create_queues
         patch_access_refused()
+        if self.confirming_replicas:  # RedBeat keeps its client in this attribute
+            base.Celery.redbeat_redis = property(
+                lambda app: vars(app).get("redbeat_redis"), _keep_schedule_client
+            )
         user = parse_url(module.broker_url.partition(";")[0])["userid"]
         Channel.queue_declare = functools.partialmethod(_declare, user, module.task_queues)
 
@@ -268,6 +278,17 @@ def _prepare(  # noqa: PLR0913, PLR0917 - kombu's signature
     if headers and properties:
         headers, properties = custom_properties.pack(headers, properties)
     return _stock_prepare(channel, body, priority, content_type, content_encoding, headers, properties)
+
+
+def _keep_schedule_client(app: Any, client: Any) -> None:
+    """Keep RedBeat's ``client`` in ``app``, and make its changes of an entry wait for the replicas."""
+    if client and isinstance(app.loader, Loader):
+        if user := app.conf.redbeat_redis_options.get("username"):  # RedBeat 2.3 omits it with Sentinel
+            client.connection_pool.connection_kwargs["username"] = user
+        # Not at the top: it needs redis-py, which a program without RedBeat may lack.
+        confirming = importlib.import_module(f"{__package__}.confirmation").for_redbeat
+        client = confirming(client, app.loader.confirming_replicas, f"{app.conf.redbeat_key_prefix}:schedule")
+    vars(app)["redbeat_redis"] = client
 
 
 def _result_serializer(own: str) -> str:

@@ -102,7 +102,7 @@ class _Pipeline(redis.client.Pipeline):
 class Confirmation(NamedTuple):
     """Ends each transaction that has one of the commands ``writes``."""
 
-    writes: frozenset[str]
+    writes: set[str]
     commands: Sequence[tuple[Any, ...]]
     """Added to the transaction. Their replies are dropped."""
     wait: Callable[[Any], None]
@@ -110,11 +110,20 @@ class Confirmation(NamedTuple):
 
 
 class ConfirmingClient(Client):
-    """A client whose writing transactions end with ``confirmation``, on their own connection."""
+    """A client whose writes end with ``confirmation``, on their own connection."""
 
-    def __init__(self, pool: redis.ConnectionPool, confirmation: Confirmation) -> None:
-        super().__init__(connection_pool=pool)
+    def __init__(self, client: redis.Redis, confirmation: Confirmation) -> None:
+        super().__init__(connection_pool=client.connection_pool)
+        self._owner = client  # it may close the pool when it is collected
         self._confirmation = confirmation
+
+    def execute_command(self, *words: Any, **options: Any) -> Any:
+        """Run a command, and return its reply. A write runs as a transaction."""
+        if words[0] not in self._confirmation.writes:
+            return super().execute_command(*words, **options)  # type: ignore[no-untyped-call]
+        with self.pipeline() as pipeline:
+            pipeline.execute_command(*words, **options)  # type: ignore[no-untyped-call]
+            return pipeline.execute()[0]
 
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> _Pipeline:  # noqa: FBT001, FBT002
         """Return a pipeline that is retried as a whole, until it is confirmed."""

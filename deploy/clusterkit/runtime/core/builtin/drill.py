@@ -22,8 +22,8 @@ from celery.exceptions import Reject
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.core.store.backend import BUILT_IN
+from clusterkit.runtime.core.store.confirmation import CONFIRM_TIMEOUT, require_confirmation
 from clusterkit.runtime.core.store.connection import RetryPolicy, store_client
-from clusterkit.runtime.core.store.replication import require_confirmation
 
 if TYPE_CHECKING:
     import celery
@@ -48,8 +48,6 @@ _RAISED: Final[dict[Kind, type[BaseException]]] = {
 ON_PURPOSE: Final = "raised on purpose by a drill"
 #: Seconds until a drill's records expire.
 _TTL: Final = 86_400
-#: Milliseconds to wait for a replica to confirm an end record.
-_CONFIRM_TIMEOUT: Final = 2_000
 
 
 def key(drill: str) -> str:
@@ -82,7 +80,7 @@ class ExecutionLog:
             commands.rpush(name, record)
             commands.expire(name, _TTL)
             if replicas:
-                commands.wait(replicas, _CONFIRM_TIMEOUT)
+                commands.wait(replicas, CONFIRM_TIMEOUT)
             replies = commands.execute()
         if replicas:
             require_confirmation(replies[-1], replicas)

@@ -34,15 +34,17 @@ from clusterkit.runtime.contract import (
 )
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
+from clusterkit.runtime.contract.schedule_keys import DUE
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.store import masked_results, overwrites, revokes
+from clusterkit.runtime.core.store import confirmation, masked_results, overwrites, revokes
 from clusterkit.runtime.core.store.connection import (
     failing_if_full,
+    retry_timeout_of,
     store_addresses,
+    store_client,
     without_retries,
 )
 from clusterkit.runtime.core.store.encoding import EncodingBackend
-from clusterkit.runtime.core.store.schedule_client import schedule_client
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -84,9 +86,13 @@ def attach(app: Celery, cluster: ClusterFile) -> None:
     if (used := vars(app).get("redbeat_conf")) and used.key_prefix != app.conf.get("redbeat_key_prefix"):
         # The app's modules have used RedBeat already, which caches the app's own settings.
         vars(app).update(redbeat_conf=type(used)(app), redbeat_sentinel=None)
-        vars(app).update(clusterkit_early_redbeat=hasattr(app, "redbeat_redis"))
-    # RedBeat 2.4 keeps its client in this attribute.
-    app.redbeat_redis = schedule_client(cluster)  # type: ignore[attr-defined, unused-ignore]
+        vars(app).update(clusterkit_early_redbeat="redbeat_redis" in vars(app))
+    # RedBeat's own client would reconnect to Sentinel for every entry, and give up during a failover.
+    client = store_client(cluster, retry_for=retry_timeout_of(cluster), decode_responses=True)
+    # The scheduler must not wait, because it has a lock to renew. It restores or repeats what it has lost.
+    if cluster.confirming_replicas and cluster.role != "scheduler":
+        client = confirmation.for_redbeat(client, cluster.confirming_replicas, DUE)
+    app.redbeat_redis = client  # type: ignore[attr-defined, unused-ignore]
     if cluster.app_backend:
         signals.task_postrun.connect(_copy_result)
 

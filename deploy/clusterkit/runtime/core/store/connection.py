@@ -33,6 +33,7 @@ from clusterkit.runtime.compat.results.redis_client import (
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.config import stops
+from clusterkit.runtime.core.store.confirmation import NotConfirmedError  # noqa: F401 - for `migrations`
 from clusterkit.runtime.errors import ClusterUnreachableError, NotAllowedError
 from clusterkit.runtime.util import probes
 from clusterkit.runtime.util.watchdog import watchdog
@@ -95,10 +96,6 @@ class StoreRefusedError(NotAllowedError, redis.exceptions.NoPermissionError):
 
 class StoreLoginError(NotAllowedError, redis.exceptions.AuthenticationError):
     """The result store rejected this process's password."""
-
-
-class NotConfirmedError(redis.exceptions.ConnectionError):
-    """No replica confirmed a write, so a failover could lose it."""
 
 
 @dataclass(frozen=True)

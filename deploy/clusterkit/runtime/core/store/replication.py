@@ -11,12 +11,8 @@ from kombu.utils.encoding import ensure_bytes
 from clusterkit.runtime.compat.results.result_backend import BaseBackend
 from clusterkit.runtime.contract.store_keys import REPLICATED
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store.connection import (
-    NotConfirmedError,
-    RetryPolicy,
-    retry_timeout_of,
-    store_client,
-)
+from clusterkit.runtime.core.store.confirmation import CONFIRM_TIMEOUT, require_confirmation
+from clusterkit.runtime.core.store.connection import RetryPolicy, retry_timeout_of, store_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,8 +22,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.core.store.offers import Write
 
-#: Milliseconds in which a replica must confirm a write.
-CONFIRM_TIMEOUT = 2_000
 #: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
 _REPLICA_TIMEOUT_MS = 4_000
 #: The size limit of `try_together`, which copies the value several times.
@@ -50,16 +44,6 @@ def wait_for_replicas(store: redis.Redis, replicas: int) -> None:
         pipeline.set(REPLICATED, "", ex=60)
         pipeline.wait(replicas, _REPLICA_TIMEOUT_MS)
         require_confirmation(pipeline.execute()[-1], replicas)
-
-
-def require_confirmation(confirmed: int, replicas: int) -> None:
-    """Raise `NotConfirmedError` if WAIT's reply, ``confirmed``, is less than ``replicas``."""
-    if confirmed < replicas:
-        count = f"only {confirmed} of the {replicas} required replicas" if confirmed else "no replica"
-        raise NotConfirmedError(
-            f"{count} of the result store confirmed the latest write in time, so a failover could lose"
-            " that write. Check that the replicas are running and can reach the master"
-        )
 
 
 class ReplicatedBackend(BaseBackend):

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from clusterkit.runtime.core.store.connection import NotConfirmedError
+from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.servers.resultstore import running, wait_until

@@ -25,7 +25,7 @@ from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.core.store import revokes
-from clusterkit.runtime.core.store.connection import NotConfirmedError
+from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from tests.support.servers.resultstore import Store, running
 from tests.unit.ops.conftest import Inventory

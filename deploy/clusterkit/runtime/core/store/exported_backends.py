@@ -1,0 +1,35 @@
+"""Celery's own result backends, changed to store a chord's size as the library does.
+
+A chord without its size never ends. Only the loader of an export for stock Celery selects these classes, from
+its copy of this module.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery.backends import redis
+
+from clusterkit.runtime.core.store import confirmation
+
+
+class RedisBackend(redis.RedisBackend):
+    """A backend whose writes wait for the result store's replicas."""
+
+    app: Any
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        if replicas := self.app.loader.confirming_replicas:
+            self.client: Any = confirmation.for_stock_backend(self.client, replicas)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Store the size. Keep it and a saved header longer than a result, since the tasks may be queued."""
+        super().set_chord_size(group_id, chord_size)
+        if lifetime := getattr(self, "chord_expires", self.expires):  # the first is new in Celery 5.7
+            for key in (self.get_key_for_group(group_id, suffix) for suffix in (".s", "")):
+                self.ensure(self.client.expire, (key, lifetime + self.app.loader.chord_kept))
+
+
+class SentinelBackend(RedisBackend, redis.SentinelBackend):
+    """The same for a master that Sentinel elects."""

@@ -1,0 +1,99 @@
+"""A producer's write to the result store returns only when a failover would keep it."""
+
+import contextlib
+import signal
+
+import pytest
+from redbeat import RedBeatSchedulerEntry
+
+from clusterkit.ops.inventory.model import Producer
+from clusterkit.runtime.contract.schedule_keys import DUE
+from clusterkit.runtime.core.store.chord_state import KEPT
+from clusterkit.runtime.core.store.confirmation import NotConfirmedError
+from clusterkit.runtime.core.store.connection import without_retries
+from tests.support.servers.resultstore import running
+from tests.support.stock import stockcelery
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("store"), replicated=True) as three:
+        yield three
+
+
+@contextlib.contextmanager
+def frozen_replicas(store):
+    master = store.master()
+    store.admin(master).config_set("min-replicas-to-write", 0)  # only the writer's own wait protects it
+    replicas = [store.processes[address] for address in store.addresses if address != master]
+    for replica in replicas:
+        replica.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for replica in replicas:
+            replica.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("change", ["save", "reschedule", "delete"])
+def test_a_change_fails_until_a_replica_has_it(store, change):
+    app = store.app(Producer(name="planner").user)
+    entry = RedBeatSchedulerEntry(change, "add", 3_600, app=app).save()
+    with frozen_replicas(store):
+        assert RedBeatSchedulerEntry.from_key(entry.key, app=app).task == "add", "a read does not wait"
+        for _ in range(2):  # a repeated deletion has nothing to delete, but is still unconfirmed
+            with without_retries(), pytest.raises(NotConfirmedError):
+                getattr(entry, change)()
+    getattr(entry, change)()
+    assert app.redbeat_redis.zrange(DUE, 0, -1) == ([] if change == "delete" else [entry.key])
+    entry.delete()
+
+
+WRITE = """
+import redis
+from celery import Celery, chord
+from redbeat import RedBeatSchedulerEntry
+
+app = Celery()
+app.backend.retry_policy["max_retries"] = 0
+with app.connection_for_write() as connection:
+    queue = app.amqp.default_queue(connection)
+    app.amqp.default_exchange(connection).declare(), queue.queue_declare(), queue.queue_bind()
+    entry, add = RedBeatSchedulerEntry("report", "add", 60, app=app), app.signature("add")
+    try:
+        {write}
+    except redis.ConnectionError as error:
+        print(type(error).__name__)
+    print("sent" if queue.get() else "empty")
+"""
+#: RedBeat 2.3 creates its client like this.
+WITHOUT_USER = (
+    "o = app.conf.redbeat_redis_options; app.redbeat_redis = redis.Sentinel(o['sentinels'],"
+    " password=o['password'], sentinel_kwargs=o['sentinel_kwargs']).master_for(o['service_name'])"
+)
+CHORD = "chord([add.clone()], add.clone(), app=app).delay()"
+
+
+@pytest.mark.parametrize(
+    ("producer", "write"),
+    [
+        ("planner", "entry.save(); entry.delete()"),
+        ("planner", "entry.delete()"),
+        ("planner", f"{WITHOUT_USER}; entry.delete()"),
+        ("app", CHORD),
+        ("app", "app.GroupResult('saved', []).save()"),
+    ],
+    ids=["save", "delete", "older RedBeat", "chord", "group"],
+)
+def test_a_write_with_celery_env_fails_until_a_replica_has_it(store, tmp_path, producer, write):
+    stockcelery.export(Producer(name=producer), store.file(f"producer-{producer}"), tmp_path)
+    with frozen_replicas(store):
+        assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["NotConfirmedError", "empty"]
+    assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["sent" if write == CHORD else "empty"]
+
+
+def test_the_size_of_a_chord_from_celery_env_outlasts_a_result(store, tmp_path):
+    file, admin = store.file("producer-app"), store.admin(store.master())
+    stockcelery.export(Producer(name="app"), file, tmp_path)
+    group, _ = stockcelery.run(WRITE.format(write=f"print({CHORD}.parent.id)"), tmp_path)
+    assert admin.ttl(f"celery-taskset-meta-{group}.s") > KEPT
