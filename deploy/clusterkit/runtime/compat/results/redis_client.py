@@ -115,11 +115,11 @@ class ConfirmingClient(Client):
     def __init__(self, client: redis.Redis, confirmation: Confirmation) -> None:
         super().__init__(connection_pool=client.connection_pool)
         self._owner = client  # it may close the pool when it is collected
-        self._confirmation = confirmation
+        self.confirmation = confirmation
 
     def execute_command(self, *words: Any, **options: Any) -> Any:
         """Run a command, and return its reply. A write runs as a transaction."""
-        if words[0] not in self._confirmation.writes:
+        if words[0] not in self.confirmation.writes:
             return super().execute_command(*words, **options)  # type: ignore[no-untyped-call]
         with self.pipeline() as pipeline:
             pipeline.execute_command(*words, **options)  # type: ignore[no-untyped-call]
@@ -128,15 +128,16 @@ class ConfirmingClient(Client):
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> _Pipeline:  # noqa: FBT001, FBT002
         """Return a pipeline that is retried as a whole, until it is confirmed."""
         pipeline = _ConfirmedPipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
-        pipeline.confirmation = self._confirmation
+        pipeline.origin = self
         return pipeline
 
 
 class _ConfirmedPipeline(_Pipeline):
-    confirmation: Confirmation
+    #: Also keeps the pool open. With Sentinel, each call of RedBeat in any thread replaces the app's client.
+    origin: ConfirmingClient
 
     def _execute_transaction(self, connection: Any, commands: Any, raise_on_error: Any) -> list[Any]:
-        writes, more, wait = self.confirmation
+        writes, more, wait = self.origin.confirmation
         if writes.isdisjoint(words[0] for words, _ in commands):
             return super()._execute_transaction(connection, commands, raise_on_error)
         extended: list[Any] = [*commands, *((words, {}) for words in more)]

@@ -97,3 +97,28 @@ def test_the_size_of_a_chord_from_celery_env_outlasts_a_result(store, tmp_path):
     stockcelery.export(Producer(name="app"), file, tmp_path)
     group, _ = stockcelery.run(WRITE.format(write=f"print({CHORD}.parent.id)"), tmp_path)
     assert admin.ttl(f"celery-taskset-meta-{group}.s") > KEPT
+
+
+THREADS = """
+import os
+from concurrent.futures import ThreadPoolExecutor
+from celery import Celery
+from redbeat import RedBeatSchedulerEntry
+
+app = Celery()
+app.conf.timezone  # Celery loads its settings in one thread
+
+def change(number):
+    entry = RedBeatSchedulerEntry(f"thread-{number}", "add", 60, app=app).save()
+    RedBeatSchedulerEntry.from_key(entry.key, app=app).delete()
+    return len(os.listdir("/proc/self/fd"))
+
+with ThreadPoolExecutor(4) as threads:
+    print(max(threads.map(change, range(60))))
+"""
+
+
+def test_threads_with_celery_env_keep_each_others_connections_open_and_close_their_own(store, tmp_path):
+    stockcelery.export(Producer(name="planner"), store.file("producer-planner"), tmp_path)
+    (open_files,) = stockcelery.run(THREADS, tmp_path)
+    assert int(open_files) < 40
