@@ -224,12 +224,10 @@ def show_secrets(cluster: Cluster, secrets: Iterable[Secret], console: Console) 
 
 def show_producers(cluster: Cluster, console: Console) -> None:
     """Print a table of the producers (the programs that may send tasks) and their permissions."""
-    columns = ("producer", "may send to", "reads results", "revokes")
-    table = new_table(f"Producers of cluster {cluster.name}", *columns)
+    table = new_table(f"Producers of cluster {cluster.name}", "producer", "may send to", "permissions")
     for producer in cluster.all_producers:
         queues = "all queues" if set(producer.queues) == set(cluster.queues) else ", ".join(producer.queues)
-        allowed = ("yes" if flag else "no" for flag in (producer.results, producer.revoke))
-        table.add_row(producer.name, queues, *allowed)
+        table.add_row(producer.name, queues, ", ".join(producer.permissions) or "none")
     console.print(table)
 
 

@@ -17,8 +17,8 @@ CLUSTER_FILE: Final = "cluster.json"
 _README: Final = Template("""\
 # Submit tasks to the cluster `$cluster` as the producer `$name`
 
-This producer may send tasks to $queues. It may $results results, may $revoke tasks, and may
-$inspect workers. This directory contains its passwords: keep it private.
+This producer may send tasks to $queues. Its other permissions in the inventory: $permissions.
+This directory contains its passwords: keep it private.
 
 ## Install
 
@@ -116,8 +116,8 @@ def submit():  # not `async def`: send_task blocks until the broker confirms the
 
 ## If access is refused
 
-The error names the missing permission; ask the cluster's operator to grant it. New queues and permissions
-work with these files. After a rotation of the passwords or the certificate authority you need new files.
+Ask the cluster's operator to grant the permission; the library's error names it. New permissions work with
+these files. After a rotation of the passwords or the certificate authority you need new files.
 """)
 
 
@@ -139,9 +139,7 @@ def texts(producer: Producer, file: ClusterFile, wheel: str, in_place: str = "")
         "name": producer.name,
         "cluster": file.cluster,
         "queues": ", ".join(f"`{queue}`" for queue in producer.queues),
-        "results": "read" if producer.results else "not read",
-        "revoke": "revoke" if producer.revoke else "not revoke",
-        "inspect": "inspect" if producer.inspect else "not inspect",
+        "permissions": ", ".join(f"`{key}`" for key in producer.permissions) or "none",
         "wheel": wheel,
         "copy": "" if in_place else _COPY.format(folder=folder),
         "task": PROBE,  # never one of the app's tasks: a pasted sample must have no effect

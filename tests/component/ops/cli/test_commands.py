@@ -270,9 +270,9 @@ def test_secrets_list_omits_values(call: Call, inventory: Inventory, monkeypatch
 
 
 def test_producer_list_shows_permissions(call: Call, inventory: Inventory) -> None:
-    inventory.settings(producers="producers: [{name: web, queues: [cpu], results: false}]")
+    inventory.settings(producers="producers: [{name: web, queues: [cpu], results: false, schedule: true}]")
     (web,) = [line.split() for line in call("producer", "list").output.splitlines() if line.startswith("web")]
-    assert web == ["web", "cpu", "no", "no"]
+    assert web == ["web", "cpu", "schedule"]
     names = [producer["name"] for producer in json.loads(call("producer", "list", "--json").output)]
     assert "web" in names
 

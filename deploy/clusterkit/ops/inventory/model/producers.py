@@ -49,6 +49,11 @@ class Producer(Model):
         """The producer's user name on the broker and the result store."""
         return user_of(self.name)
 
+    @property
+    def permissions(self) -> list[str]:
+        """The keys of this entry that grant a permission, such as `results`."""
+        return [key for key, value in self if value is True]
+
 
 #: The producers behind `client.json` and `revoker.json` on the control machine.
 BUILTIN_PRODUCERS: Final = (
