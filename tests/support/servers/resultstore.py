@@ -33,11 +33,12 @@ ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 #: that was cut off for ten times this long.
 DOWN_AFTER_MS = 5_000
 
-#: A cluster with a default producer, and three that may not read results.
+#: A cluster with a default producer, one that may also schedule, and three that may not read results.
 CLUSTER = loader.load("local", ROOT).model_copy(
     update={
         "producers": (
             Producer(name="app"),
+            Producer(name="owner", schedule=True),
             Producer(name="planner", results=False, schedule=True),
             Producer(name="blind", results=False, chords=True),
             Producer(name="sensor", results=False),

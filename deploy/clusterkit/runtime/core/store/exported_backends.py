@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from celery.backends import redis
+from redis.exceptions import ResponseError
 
 from clusterkit.runtime.core.store import confirmation
 
@@ -22,6 +23,19 @@ class RedisBackend(redis.RedisBackend):
         super().__init__(*args, **options)
         if replicas := self.app.loader.confirming_replicas:
             self.client: Any = confirmation.for_stock_backend(self.client, replicas)
+
+    def ensure(self, fun: Any, args: Any, **policy: Any) -> Any:
+        """Return ``fun(*args)``. Unlike Celery, also retry while a new master has no replica yet."""
+
+        def attempt() -> Any:
+            try:
+                return fun(*args)
+            except ResponseError as error:
+                if "NOREPLICAS" in str(error):
+                    raise confirmation.NotConfirmedError(str(error)) from error
+                raise
+
+        return super().ensure(attempt, (), **policy)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size. Keep it and a saved header longer than a result, since the tasks may be queued."""

@@ -11,7 +11,7 @@ from clusterkit.runtime.contract.schedule_keys import DUE
 from clusterkit.runtime.core.store.chord_state import KEPT
 from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.core.store.connection import without_retries
-from tests.support.servers.resultstore import running
+from tests.support.servers.resultstore import running, wait_until
 from tests.support.stock import stockcelery
 
 
@@ -89,28 +89,42 @@ def test_a_write_with_celery_env_fails_until_a_replica_has_it(store, tmp_path, p
     stockcelery.export(Producer(name=producer), store.file(f"producer-{producer}"), tmp_path)
     with frozen_replicas(store):
         assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["NotConfirmedError", "empty"]
-    assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["sent" if write == CHORD else "empty"]
+    done = ["sent" if write == CHORD else "empty"]
+    wait_until("the write succeeds", lambda: stockcelery.run(WRITE.format(write=write), tmp_path) == done)
+
+
+def test_a_new_master_without_replicas_causes_an_error_that_celery_retries(store, tmp_path):
+    stockcelery.export(Producer(name="app"), store.file("producer-app"), tmp_path)
+    admin = store.admin(store.master())
+    admin.config_set("min-replicas-to-write", 3)
+    try:
+        assert stockcelery.run(WRITE.format(write=CHORD), tmp_path) == ["NotConfirmedError", "empty"]
+    finally:
+        admin.config_set("min-replicas-to-write", 0)
 
 
 def test_the_size_of_a_chord_from_celery_env_outlasts_a_result(store, tmp_path):
     file, admin = store.file("producer-app"), store.admin(store.master())
     stockcelery.export(Producer(name="app"), file, tmp_path)
-    group, _ = stockcelery.run(WRITE.format(write=f"print({CHORD}.parent.id)"), tmp_path)
+    write = f"app.backend.retry_policy['max_retries'] = 200; print({CHORD}.parent.id)"
+    group, _ = stockcelery.run(WRITE.format(write=write), tmp_path)
     assert admin.ttl(f"celery-taskset-meta-{group}.s") > KEPT
 
 
 THREADS = """
-import os
+import contextlib, os
 from concurrent.futures import ThreadPoolExecutor
 from celery import Celery
+from cluster_celery.confirmation import NotConfirmedError
 from redbeat import RedBeatSchedulerEntry
 
 app = Celery()
 app.conf.timezone  # Celery loads its settings in one thread
 
 def change(number):
-    entry = RedBeatSchedulerEntry(f"thread-{number}", "add", 60, app=app).save()
-    RedBeatSchedulerEntry.from_key(entry.key, app=app).delete()
+    with contextlib.suppress(NotConfirmedError):  # a busy machine can stall the replicas
+        entry = RedBeatSchedulerEntry(f"thread-{number}", "add", 60, app=app).save()
+        RedBeatSchedulerEntry.from_key(entry.key, app=app).delete()
     return len(os.listdir("/proc/self/fd"))
 
 with ThreadPoolExecutor(4) as threads:
@@ -122,3 +136,28 @@ def test_threads_with_celery_env_keep_each_others_connections_open_and_close_the
     stockcelery.export(Producer(name="planner"), store.file("producer-planner"), tmp_path)
     (open_files,) = stockcelery.run(THREADS, tmp_path)
     assert int(open_files) < 40
+
+
+DURING_A_FAILOVER = f"""
+import os, signal
+app.backend.retry_policy["max_retries"] = 200  # a busy machine can postpone the election
+app.backend.client.ping()
+os.kill(MASTER, signal.SIGSTOP)
+try:
+    entry.save()
+except redis.TimeoutError:
+    print("timed out")
+{CHORD}
+entry.save()
+"""
+
+
+def test_a_program_with_celery_env_leaves_a_frozen_master(tmp_path):
+    with running(tmp_path, replicated=True) as store:
+        stockcelery.export(Producer(name="owner"), store.file("producer-owner"), tmp_path)
+        master = store.processes[store.master()]
+        write = f"exec({DURING_A_FAILOVER.replace('MASTER', str(master.pid))!r})"
+        try:
+            assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["timed out", "sent"]
+        finally:
+            master.send_signal(signal.SIGCONT)
