@@ -82,10 +82,18 @@ def configure(app: Celery) -> Celery:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
         BadInputError: the cluster file is invalid, or ``$CLUSTERKIT_NODE_FILE`` is missing or invalid.
     """
-    probe.register(app)
-    calls.register(app)
-    errbacks.register(app, chord_bodies.guarded)
+    _register(app, probe.register)
+    _register(app, calls.register)
+    _register(app, errbacks.register, chord_bodies.guarded)
     return attach(app, with_drills=True)
+
+
+def _register(app: Celery, register: Any, *args: Any) -> None:
+    """Call ``register(app, *args)`` once for each app. Celery warns about a task that is registered again."""
+    done = vars(app).setdefault("clusterkit_registered", set())
+    if register not in done:
+        register(app, *args)
+        done.add(register)
 
 
 def attach(app: Celery, *, with_drills: bool = False) -> Celery:
@@ -173,7 +181,7 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
     if cluster.force_acks_late:
         app.steps["worker"].add(LateAckStep)
     if cluster.drills:  # the task lets any producer kill worker processes
-        drill.register(app)
+        _register(app, drill.register)
     if cluster.stock:
         app.steps["worker"].discard(PatchStep)
         stock.undo(app, cluster, NO_LOSS)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -387,3 +388,11 @@ def test_a_worker_gets_its_patches_with_a_producers_cluster_file_and_another_con
         "assert registry._applied >= {patch for patch in needed if registry.Role.WORKER in patch.roles};"
         "assert Panel.data['revoke'] is not commands['revoke']",
     )
+
+
+@pytest.mark.filterwarnings("error:Task name")
+def test_configuring_and_joining_again_registers_no_task_twice(file: Path) -> None:
+    app, cluster = new_app(broker_url="memory://"), ClusterFile.load(file)
+    for _ in range(2):
+        join(configure(app), replace(cluster, drills=True))
+    assert {"clusterkit.probe", "clusterkit.drill"} <= set(app.tasks)
