@@ -90,8 +90,10 @@ def members_down(
     members = {node for queue in quorum.values() for node in queue["members"]}
     if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
         critical = quorum.keys() & (critical_queues(query) if len(members) >= REDUNDANT else ())
+        states: Any = []
         for name in sorted({min(quorum), *critical} - {name for _, name in down}):
-            states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
+            if isinstance(states, list):  # if a node has just died, each request fails after seconds
+                states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
             if isinstance(states, list):
                 down |= {(state["Node Name"], name) for state in states if state.get("Raft State") in BROKEN}
             elif name in critical and len(quorum[name]["members"]) >= REDUNDANT:

@@ -328,6 +328,21 @@ def test_reports_critical_queue_without_the_raft_status_api() -> None:
     assert "run `clusterkit broker restart`, which repairs" in problem
 
 
+def test_asks_for_no_more_raft_states_after_a_failed_request() -> None:
+    queues = [{"name": name, "members": "abc", "online": "abc"} for name in ("cpu", "io", "mail")]
+    asked: list[str] = []
+
+    def query(path: str) -> object:
+        asked.append(path)
+        return {"queues": queues} if path.startswith("health") else None
+
+    down = quorum_members.members_down(queues, "abc", query, "/")
+    assert (down, asked[1:]) == (
+        {quorum_members.UNKNOWN: ["cpu", "io", "mail"]},
+        ["queues/quorum/%2F/cpu/status"],
+    )
+
+
 def test_reports_unresponsive_worker_node() -> None:
     control = Control()
     control.stats = dict  # type: ignore[method-assign]
