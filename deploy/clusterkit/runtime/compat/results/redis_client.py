@@ -6,6 +6,7 @@ They retry in the same way on redis-py 5 to 8.
 from __future__ import annotations
 
 import os
+import socket
 import ssl
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -16,7 +17,6 @@ from redis.retry import Retry
 from redis.sentinel import SentinelManagedConnection, SentinelManagedSSLConnection
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import Callable, Sequence
 
 CONNECTION_ERRORS: Final = (redis.exceptions.ConnectionError, redis.exceptions.TimeoutError, OSError)
@@ -24,6 +24,17 @@ CONNECTION_ERRORS: Final = (redis.exceptions.ConnectionError, redis.exceptions.T
 NO_CLIENT_INFO: Final = dict.fromkeys(
     ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
 )
+#: Probe an idle connection after 5 s, and drop it after 15 s. Units: s, s, probes, ms.
+KEEPALIVE: Final[dict[int, int]] = {
+    getattr(socket, name): value
+    for name, value in {
+        "TCP_KEEPIDLE": 5,
+        "TCP_KEEPINTVL": 3,
+        "TCP_KEEPCNT": 3,
+        "TCP_USER_TIMEOUT": 15_000,
+    }.items()
+    if hasattr(socket, name)
+}
 _NO_RETRY: Final = Retry(NoBackoff(), 0)
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import socket
 import time
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from redis.sentinel import MasterNotFoundError, Sentinel, SentinelConnectionPool
 
 from clusterkit.runtime.compat.results.redis_client import (
     CONNECTION_ERRORS,
+    KEEPALIVE,
     NO_CLIENT_INFO,
     Client,
     MasterConnection,
@@ -57,17 +57,6 @@ _CONNECT_TIMEOUT, _REPLY_TIMEOUT = 3.0, 5.0
 _SENTINEL_TIMEOUT = 1.5  # short, because there are other Sentinels to try
 #: The server's default `maxclients`, so in effect no limit.
 _MAX_CONNECTIONS = 10_000
-#: Probe an idle connection after 5 s, and drop it after 15 s. Units: s, s, probes, ms.
-_KEEPALIVE: Final[dict[int, int]] = {
-    getattr(socket, name): value
-    for name, value in {
-        "TCP_KEEPIDLE": 5,
-        "TCP_KEEPINTVL": 3,
-        "TCP_KEEPCNT": 3,
-        "TCP_USER_TIMEOUT": 15_000,
-    }.items()
-    if hasattr(socket, name)
-}
 #: Error replies that a retry cannot fix, because the command itself is wrong; redis-py removes the prefix
 #: ERR. Every other reply is retried: MISCONF, OOM, READONLY, NOREPLICAS, BUSY and so on.
 _PERMANENT: Final = re.compile(
@@ -308,7 +297,7 @@ def store_client(
         "socket_connect_timeout": min(timeout or _CONNECT_TIMEOUT, _CONNECT_TIMEOUT),
         "socket_timeout": timeout or _REPLY_TIMEOUT,
         "socket_keepalive": True,
-        "socket_keepalive_options": _KEEPALIVE,
+        "socket_keepalive_options": KEEPALIVE,
         # With RESP3, redis-py sends commands that the ACLs deny.
         "protocol": 2,
         **NO_CLIENT_INFO,

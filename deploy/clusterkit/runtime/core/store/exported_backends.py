@@ -11,6 +11,7 @@ from typing import Any
 from celery.backends import redis
 from redis.exceptions import ResponseError
 
+from clusterkit.runtime.compat.results import redis_client
 from clusterkit.runtime.core.store import confirmation
 
 
@@ -22,6 +23,8 @@ class RedisBackend(redis.RedisBackend):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         if replicas := self.app.loader.confirming_replicas:
+            # A subscription expects no reply, so only TCP notices that its master is gone.
+            self.connparams.update(socket_keepalive=True, socket_keepalive_options=redis_client.KEEPALIVE)
             self.client: Any = confirmation.for_stock_backend(self.client, replicas)
 
     def ensure(self, fun: Any, args: Any, **policy: Any) -> Any:
