@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import psutil
 import pytest
 import redis
 import yaml
@@ -153,8 +154,8 @@ class Broker(_Site):
             pass
 
     @contextlib.contextmanager
-    def without(self, node: int) -> Iterator[None]:
-        """Like `restart`, but keep the node stopped for the duration of the block."""
+    def without(self, node: int, *, killed: bool = False) -> Iterator[None]:
+        """Like `restart`, but keep the node stopped, or ``killed``, for the duration of the block."""
         api = self._api_of(node)
         if len(self._nodes) > 1:
             eventually(
@@ -162,6 +163,10 @@ class Broker(_Site):
                 what=f"the queues have a quorum without node {node}",
                 every=1,
             )
+        script = psutil.Process(self._nodes[node].pid)
+        for process in [*script.children(recursive=True), script] if killed else ():
+            if process.name() == "beam.smp":
+                process.kill()
         self._nodes[node].terminate()
         self._nodes[node].wait(WAIT_TIMEOUT)
         yield

@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final, Self
 
 from amqp import Message
-from amqp.exceptions import AMQPError
+from amqp.exceptions import AMQPError, MessageNacked
 
 from clusterkit.runtime.contract import actions, notices
 from clusterkit.runtime.contract.actions import Outcome
@@ -36,6 +36,7 @@ class Reporter:
 
     def __init__(self, connect: Callable[[], AbstractContextManager[Connection]], act: Act) -> None:
         self.warning = ""
+        self._is_reachable = True
         self._last: tuple[str, Act] | None = None
         self._connect = connect
         self._act = act
@@ -60,9 +61,10 @@ class Reporter:
         waiting, self._waiting = self._waiting, defaultdict(list)
         try:
             for outcome, ids in waiting.items():
-                if ids and not self.warning:
+                if ids and self._is_reachable:
                     self._publish(self._act._replace(outcome=outcome), ids)
         except (ClusterkitError, OSError, AMQPError) as error:
+            self._is_reachable = False
             self.warning = f"The task history may not show this, because the broker took no event: {error}."
         self._flushed = time.monotonic()
 
@@ -76,11 +78,14 @@ class Reporter:
             json.dumps(event), content_type="application/json", content_encoding="utf-8", delivery_mode=2
         )
         with self._connect() as connection:
-            connection.default_channel.basic_publish_confirm(
-                message,
-                notices.TRUSTED_EXCHANGE,
-                actions.EVENT.replace("-", "."),
-                timeout=_TIMEOUT,
-                confirm_timeout=_TIMEOUT,
-            )
+            try:
+                connection.default_channel.basic_publish_confirm(
+                    message,
+                    notices.TRUSTED_EXCHANGE,
+                    actions.EVENT.replace("-", "."),
+                    timeout=_TIMEOUT,
+                    confirm_timeout=_TIMEOUT,
+                )
+            except MessageNacked:  # by one queue, such as a recorder's former one. The others have the event.
+                self.warning = "The task history may not show this, because a broker node is down."
         self._last = ids[-1], act

@@ -18,6 +18,8 @@ from amqp.exceptions import AccessRefused, NotFound
 from clusterkit.runtime.contract import notices
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
 #: The exchange to which only workers and the kit's services may publish.
@@ -30,6 +32,8 @@ _MAX_MESSAGES: Final = 250_000
 _NEARLY_FULL: Final = 0.8
 #: Milliseconds after which the broker deletes the queue of a monitor that is gone.
 _EXPIRES: Final = 86_400_000
+#: Seconds of silence after which the node of a queue counts as down. A former queue is asked again later.
+TIMEOUT, _FORMER_TIMEOUT = 30.0, 3.0
 
 
 class _Poll(NamedTuple):
@@ -41,41 +45,60 @@ class _Poll(NamedTuple):
     size: int
 
 
-class Inbox:
-    """Consumes events on the py-amqp ``connection``. The file ``names`` lists the queue, then former ones."""
+def _declare(channel: Any, name: str) -> None:
+    arguments = {
+        "x-queue-type": "classic",
+        "x-queue-mode": "lazy",  # before 3.12, RabbitMQ would keep the backlog in memory
+        "x-overflow": "drop-head",
+        "x-max-length": _MAX_MESSAGES,
+        "x-max-length-bytes": MAX_BYTES,
+        "x-expires": _EXPIRES,
+    }
+    channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
 
-    def __init__(self, connection: Any, names: Path) -> None:
+
+class Inbox:
+    """Consumes events on the py-amqp ``connection``. The file ``names`` lists the queue, then former ones.
+
+    ``connect(timeout)`` opens another connection.
+    """
+
+    def __init__(
+        self, connection: Any, names: Path, connect: Callable[[float], AbstractContextManager[Any]]
+    ) -> None:
         self._connection = connection
+        self._connect = connect
         self._file = names
         self._names = names.read_text(encoding="ascii").split() if names.exists() else []
         self._polls: deque[_Poll] = deque()
         self._count = self._size = 0
         #: The messages that the caller has yet to take.
         self.messages: deque[Any] = deque()
-        if not self._names or not self._declare(self._names[0]):
-            self._save([f"{EVENTS}.{uuid.uuid4()}", *self._names])
-            self._declare(self._names[0])
+        if not self._names or not self._reach(self._names[0], TIMEOUT):
+            name = f"{EVENTS}.{uuid.uuid4()}"
+            with connection.channel() as channel:
+                _declare(channel, name)
+            self._save([name, *self._names])
         self.repair()
         self.channel = connection.channel()
         self.channel.auto_decode = False
         self.channel.basic_qos(0, PREFETCH, a_global=False)
         self.channel.basic_consume(self._names[0], callback=self._receive, exclusive=True)
 
-    def _declare(self, name: str) -> bool:
-        """Declare a queue. Return False if it is on a broker node that is down."""
-        arguments = {
-            "x-queue-type": "classic",
-            "x-queue-mode": "lazy",  # before 3.12, RabbitMQ would keep the backlog in memory
-            "x-overflow": "drop-head",
-            "x-max-length": _MAX_MESSAGES,
-            "x-max-length-bytes": MAX_BYTES,
-            "x-expires": _EXPIRES,
-        }
-        try:
-            with self._connection.channel() as channel:
-                channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
-        except NotFound:
-            return False
+    def _reach(self, name: str, timeout: float, *, delete: bool = False) -> bool:
+        """Declare a queue, and maybe ``delete`` it. Return False if it is on a broker node that is down.
+
+        If that node has crashed, RabbitMQ answers only after minutes, so this needs a connection of its own.
+        """
+        with self._connect(timeout) as connection:
+            channel = connection.channel()
+            try:
+                _declare(channel, name)
+                if delete:
+                    channel.queue_delete(name)
+            except (NotFound, TimeoutError):
+                return False
+            connection.close()
         return True
 
     def _save(self, names: list[str]) -> None:
@@ -92,10 +115,9 @@ class Inbox:
             # After an upgrade, only `cluster up` declares this exchange. The status says so.
             with contextlib.suppress(NotFound, AccessRefused):
                 channel.queue_bind(self._names[0], notices.EXCHANGE, "#")
-            for former in self._names[1:]:
-                if self._declare(former):  # a failed deletion would close the whole connection
-                    channel.queue_delete(former)
-                    self._save([name for name in self._names if name != former])
+        for former in self._names[1:]:
+            if self._reach(former, _FORMER_TIMEOUT, delete=True):
+                self._save([name for name in self._names if name != former])
 
     def _receive(self, message: Any) -> None:
         self.messages.append(message)

@@ -21,7 +21,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.monitor.history import migrations, schema
-from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, Inbox
+from clusterkit.runtime.monitor.history.inbox import EVENTS, PREFETCH, TIMEOUT, Inbox
 from clusterkit.runtime.monitor.history.period import PeriodWatch
 from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import MAX_LAG, Coverage, History, HistoryError
@@ -29,7 +29,7 @@ from clusterkit.runtime.monitor.history.review import Cluster, Review
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Iterator
 
     import kombu
 
@@ -38,8 +38,7 @@ logger = logging.getLogger(__name__)
 _MIB: Final = 2**20
 #: Seconds between polls. The more events of a task share a transaction, the less CPU time they cost.
 _INTERVAL: Final = 1.0
-#: Seconds to wait for the broker's answer, and after an error.
-_TIMEOUT: Final = 30.0
+#: Seconds to wait after an error.
 _RETRY_DELAY: Final = 3.0
 #: Seconds between the writes of `progress.until`.
 _PROGRESS_INTERVAL: Final = 3
@@ -113,7 +112,7 @@ class Recorder(threading.Thread):
         while not self.stopping.is_set():
             try:
                 with contextlib.ExitStack() as stack:
-                    self._record(self._open(stack), self._connect(stack))
+                    self._record(self._open(stack), self._inbox(stack))
             except Exception as error:  # noqa: BLE001 - the queue keeps the events until the next attempt
                 reason = f"{type(error).__name__}: {error}"
                 if isinstance(error, sqlite3.Error):
@@ -179,12 +178,19 @@ class Recorder(threading.Thread):
                     _delete(old)
                     logger.warning("deleted %s: %s", old, "too old" if is_expired else "low disk space")
 
-    def _connect(self, stack: contextlib.ExitStack) -> Inbox:
+    def _inbox(self, stack: contextlib.ExitStack) -> Inbox:
+        connection = stack.enter_context(self._connect(TIMEOUT))
+        return Inbox(connection, self._path.with_suffix(".queue"), self._connect)
+
+    @contextlib.contextmanager
+    def _connect(self, timeout: float) -> Iterator[Any]:
         broker: Any = self._broker.clone()
-        stack.callback(broker.collect)  # `close` would wait for a broker that may be gone
-        broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
-        broker.connection.sock.settimeout(_TIMEOUT)
-        return Inbox(broker.connection, self._path.with_suffix(".queue"))
+        try:
+            broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
+            broker.connection.sock.settimeout(timeout)
+            yield broker.connection
+        finally:
+            broker.collect()  # `close` would wait for a broker that may be gone
 
     def _record(self, writer: Writer, inbox: Inbox) -> None:
         session = _Session(writer, inbox)
@@ -219,8 +225,8 @@ class Recorder(threading.Thread):
                     review.run(self.cluster)
                     next_review = time.monotonic() + _REVIEW_INTERVAL
                 except (RedisError, HistoryError) as error:  # recording must go on
-                    logger.warning("cannot review the task history; retrying in %d s: %s", _TIMEOUT, error)
-                    next_review = time.monotonic() + _TIMEOUT
+                    logger.warning("cannot review the task history; retrying in %d s: %s", TIMEOUT, error)
+                    next_review = time.monotonic() + TIMEOUT
             self.stopping.wait(_INTERVAL / 100 if has_more else _INTERVAL)
 
     def _limit(self) -> int:

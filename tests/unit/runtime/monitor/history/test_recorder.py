@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import amqp
 import kombu
 import pytest
 from redis import Redis
@@ -21,13 +22,16 @@ from redis.retry import Retry
 
 from clusterkit.ops.queues import transport
 from clusterkit.runtime.contract import notices
-from clusterkit.runtime.monitor.history import inbox, recorder
+from clusterkit.runtime.contract.actions import Act
+from clusterkit.runtime.monitor.history import acts, inbox, recorder
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 from tests.support.inputs.task_events import event, run
 from tests.support.servers import provider
+
+ACT = Act("one", "drop", "operator", time.time())
 
 
 @dataclass
@@ -173,6 +177,37 @@ def test_a_lost_queue_is_declared_again_and_leaves_a_gap(monitor: Monitor) -> No
     assert (monitor.history.count(Filter()), len(monitor.history.gaps())) == (6, 1)
 
 
+def test_leaves_a_queue_about_which_the_broker_is_silent(monitor: Monitor, monkeypatch) -> None:
+    """RabbitMQ treats the queue of a crashed node like that."""
+    silent, declare = monitor.queue, amqp.Channel.queue_declare
+
+    def hang(channel: Any, queue: str, *args: Any, **options: Any) -> Any:
+        if queue == silent:
+            raise TimeoutError
+        return declare(channel, queue, *args, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(amqp.Channel, "queue_declare", hang)
+        with monitor.recording():
+            monitor.run_tasks(1)
+    assert (monitor.history.count(Filter()), len(monitor.history.gaps())) == (6, 1)
+    with monitor.recording():
+        assert silent not in monitor.history.path.with_suffix(".queue").read_text()
+
+
+def test_a_report_that_one_queue_refuses_reaches_the_others(monitor: Monitor, live: LiveCluster) -> None:
+    """The queue of a broker node that is down refuses it too."""
+    arguments = {"x-max-length": 0, "x-overflow": "reject-publish"}
+    full = monitor.channel.queue_declare(f"full-{uuid.uuid4()}", exclusive=True, arguments=arguments).queue
+    monitor.channel.queue_bind(full, notices.TRUSTED_EXCHANGE, "#")
+    with monitor.recording(), acts.Reporter(lambda: transport.connected(live.model), ACT) as reporter:
+        for task_id in ("first", "second"):
+            reporter.add(task_id)
+            reporter.flush()
+    assert "may not show" in reporter.warning
+    assert monitor.history.acts("second")
+
+
 @pytest.mark.parametrize("intact", [0, 8_192])
 def test_replaces_a_damaged_file(monitor: Monitor, intact: int) -> None:
     path = monitor.history.path
@@ -205,7 +240,8 @@ def test_takes_only_announcements_from_the_producers_exchange(monitor: Monitor) 
 
 
 @pytest.mark.long
-def test_moves_to_another_node_while_that_of_its_queue_is_down(tmp_path: Path) -> None:
+@pytest.mark.parametrize("killed", [False, True], ids=["stopped", "killed"])
+def test_moves_to_another_node_while_that_of_its_queue_is_down(tmp_path: Path, killed: bool) -> None:
     with provider.broker(tmp_path / "broker", 3) as servers:
         broker = kombu.Connection(
             servers.settings("shop")["broker_url"], ssl={"ca_certs": str(servers.ca_file)}
@@ -222,8 +258,12 @@ def test_moves_to_another_node_while_that_of_its_queue_is_down(tmp_path: Path) -
         with broker, monitor.recording():
             run_task()
             (queue,) = servers.api.query("queues/shop")
-            with servers.without(int(queue["node"].removeprefix("node")[0])):
+            with servers.without(int(queue["node"].removeprefix("node")[0]), killed=killed):
                 run_task()
+                with acts.Reporter(broker.clone, ACT) as reporter:  # the old queue refuses its copy
+                    reporter.add("dropped")
+                monitor.catch_up()
+                assert monitor.history.acts("dropped")
             eventually(
                 lambda: len(servers.api.query("queues/shop")) == 1, what="the old queue is gone", within=300
             )
