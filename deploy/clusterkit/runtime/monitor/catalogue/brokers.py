@@ -154,7 +154,7 @@ def queue_replicas_down(facts: Facts) -> Iterator[Finding]:
         elif len(setup.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
             guide = "docs/howto/brokers.md#a-single-broker"
             remedy = Manual(f"{remedy}, but save the messages first: {guide}", guide)
-        finding = _of_node(facts, node, f"{whose} replica of queue {health.subject(queues)} down", remedy)
+        finding = _of_node(facts, node, f"{whose} replica of queue {list_names(queues)} is down", remedy)
         yield replace(finding, seen=f"queues affected: {len(queues)}")
 
 

@@ -47,7 +47,8 @@ def release(name: str, url: str, commit: str) -> str:
 
 def sentence(text: str) -> str:
     """Return the text of a finding with a capital and a full stop. The template must escape it."""
-    return readable(f"{text[:1].upper()}{text[1:].removesuffix('.')}.")
+    first = text[:1] if text.startswith("clusterkit ") else text[:1].upper()  # a command may be copied
+    return readable(f"{first}{text[1:].removesuffix('.')}.")
 
 
 def advice(finding: Finding) -> str:

@@ -29,3 +29,8 @@ def test_a_missing_or_damaged_time_is_left_out(moment):
 def test_a_release_has_the_subject_of_its_commit_as_text():
     assert elements.release("r1", "/tasks?a=1&b=2", "") == '<a href="/tasks?a=1&amp;b=2">r1</a>'
     assert elements.release("r1", "/", 'abc1234 Fix "<b>"').endswith(">Fix &quot;&lt;b&gt;&quot;</span>")
+
+
+def test_a_sentence_gets_a_capital_unless_it_begins_with_a_command() -> None:
+    assert elements.sentence("try again") == "Try again."
+    assert elements.sentence("clusterkit failed list --dead") == "clusterkit failed list --dead."
