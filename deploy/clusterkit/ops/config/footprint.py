@@ -10,6 +10,7 @@ from shlex import join, quote
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import host_requirements
+from clusterkit.runtime.contract.broker_phase import LAST_PEERS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -25,6 +26,7 @@ _MANAGED: Final = (
 _EXCLUDED: Final = (
     *("data*", "log", "state", "run", "tmp", "appendonlydir*", "*.rdb", "*.aof", "valkey.conf"),
     *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv", "python-3.*"),
+    f"*{LAST_PEERS}*",
 )
 #: The installed files of the current release, of Flower and of a shipped interpreter. They share one line.
 _RELEASE: Final = "releases/current/venv/ releases/current/helpers/venv/ releases/current/python/"
