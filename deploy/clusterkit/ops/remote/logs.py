@@ -127,7 +127,7 @@ def _missing(
             yield f"{ran}, whose log was not searched"
         elif begins > datetime.fromisoformat(attempt["started"]).timestamp() + 1:  # the start is rounded
             oldest = f"{datetime.fromtimestamp(begins, UTC):%Y-%m-%d %H:%M:%S} UTC"
-            yield f"{ran}, whose log has been rotated and now begins at {oldest}"
+            yield f"{ran}, whose log now begins at {oldest}"
         else:
             services[f"worker-{node}"] = None
     for service in services:

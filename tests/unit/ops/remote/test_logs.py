@@ -107,7 +107,7 @@ def test_says_which_entries_of_a_task_are_missing(
 ) -> None:
     assert printed_for_task(inventory, monkeypatch, "cpu@h1", cpu=[120, 4, (121, "end")])[1:] == [
         "note: the first 4 of 5 entries of worker-cpu@h1 are left out; add --lines 5",
-        "note: attempt 1 ran on cpu@h1, whose log has been rotated and now begins at 1970-01-01 00:02:00 UTC",
+        "note: attempt 1 ran on cpu@h1, whose log now begins at 1970-01-01 00:02:00 UTC",
     ]
     assert printed_for_task(inventory, monkeypatch, "web@pod", cpu=[120, 0]) == [
         "note: attempt 1 ran on web@pod, whose log was not searched"
