@@ -19,7 +19,7 @@ from clusterkit.runtime.contract import notices
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextlib import AbstractContextManager
+    from contextlib import AbstractContextManager, ExitStack
     from pathlib import Path
 
 #: The exchange to which only workers and the kit's services may publish.
@@ -58,15 +58,14 @@ def _declare(channel: Any, name: str) -> None:
 
 
 class Inbox:
-    """Consumes events on the py-amqp ``connection``. The file ``names`` lists the queue, then former ones.
+    """Consumes events until ``stack`` closes. The file ``names`` lists the queue, then former ones.
 
-    ``connect(timeout)`` opens another connection.
+    ``connect(timeout)`` opens a py-amqp connection.
     """
 
     def __init__(
-        self, connection: Any, names: Path, connect: Callable[[float], AbstractContextManager[Any]]
+        self, connect: Callable[[float], AbstractContextManager[Any]], names: Path, stack: ExitStack
     ) -> None:
-        self._connection = connection
         self._connect = connect
         self._file = names
         self._names = names.read_text(encoding="ascii").split() if names.exists() else []
@@ -74,7 +73,9 @@ class Inbox:
         self._count = self._size = 0
         #: The messages that the caller has yet to take.
         self.messages: deque[Any] = deque()
-        if not self._names or not self._reach(self._names[0], TIMEOUT):
+        is_there = self._names and self._reach(self._names[0], TIMEOUT)
+        self._connection = connection = stack.enter_context(connect(TIMEOUT))
+        if not is_there:
             name = f"{EVENTS}.{uuid.uuid4()}"
             with connection.channel() as channel:
                 _declare(channel, name)
@@ -96,7 +97,7 @@ class Inbox:
                 _declare(channel, name)
                 if delete:
                     channel.queue_delete(name)
-            except (NotFound, TimeoutError):
+            except (NotFound, OSError):  # a timeout, or a load balancer that closes a silent connection
                 return False
             connection.close()
         return True

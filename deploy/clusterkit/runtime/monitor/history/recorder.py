@@ -112,7 +112,8 @@ class Recorder(threading.Thread):
         while not self.stopping.is_set():
             try:
                 with contextlib.ExitStack() as stack:
-                    self._record(self._open(stack), self._inbox(stack))
+                    names = self._path.with_suffix(".queue")
+                    self._record(self._open(stack), Inbox(self._connect, names, stack))
             except Exception as error:  # noqa: BLE001 - the queue keeps the events until the next attempt
                 reason = f"{type(error).__name__}: {error}"
                 if isinstance(error, sqlite3.Error):
@@ -177,10 +178,6 @@ class Recorder(threading.Thread):
                 ):  # more than `Pruner` leaves unused
                     _delete(old)
                     logger.warning("deleted %s: %s", old, "too old" if is_expired else "low disk space")
-
-    def _inbox(self, stack: contextlib.ExitStack) -> Inbox:
-        connection = stack.enter_context(self._connect(TIMEOUT))
-        return Inbox(connection, self._path.with_suffix(".queue"), self._connect)
 
     @contextlib.contextmanager
     def _connect(self, timeout: float) -> Iterator[Any]:
