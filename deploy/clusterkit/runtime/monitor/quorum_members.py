@@ -30,6 +30,8 @@ _UNREGISTER: Final = """
 {ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_2, queue, _1)),
 ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
 """
+#: Requests for Raft states after which none is expected. If a node has just died, each fails after seconds.
+_ATTEMPTS: Final = 3
 
 
 def rebuild_steps(vhost: str, queue: str, node: str, *, unregister: bool) -> dict[str, tuple[str, ...]]:
@@ -90,11 +92,12 @@ def members_down(
     members = {node for queue in quorum.values() for node in queue["members"]}
     if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
         critical = quorum.keys() & (critical_queues(query) if len(members) >= REDUNDANT else ())
-        states: Any = []
-        for name in sorted({min(quorum), *critical} - {name for _, name in down}):
-            if isinstance(states, list):  # if a node has just died, each request fails after seconds
-                states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
+        has_answered = False
+        for number, name in enumerate(sorted({min(quorum), *critical} - {name for _, name in down})):
+            path = f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status"
+            states = query(path) if has_answered or number < _ATTEMPTS else None
             if isinstance(states, list):
+                has_answered = True
                 down |= {(state["Node Name"], name) for state in states if state.get("Raft State") in BROKEN}
             elif name in critical and len(quorum[name]["members"]) >= REDUNDANT:
                 down.add((UNKNOWN, name))

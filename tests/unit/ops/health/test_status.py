@@ -328,8 +328,8 @@ def test_reports_critical_queue_without_the_raft_status_api() -> None:
     assert "run `clusterkit broker restart`, which repairs" in problem
 
 
-def test_asks_for_no_more_raft_states_after_a_failed_request() -> None:
-    queues = [{"name": name, "members": "abc", "online": "abc"} for name in ("cpu", "io", "mail")]
+def test_asks_for_no_more_raft_states_if_the_first_three_requests_fail() -> None:
+    queues = [{"name": name, "members": "abc", "online": "abc"} for name in "vwxyz"]
     asked: list[str] = []
 
     def query(path: str) -> object:
@@ -337,10 +337,7 @@ def test_asks_for_no_more_raft_states_after_a_failed_request() -> None:
         return {"queues": queues} if path.startswith("health") else None
 
     down = quorum_members.members_down(queues, "abc", query, "/")
-    assert (down, asked[1:]) == (
-        {quorum_members.UNKNOWN: ["cpu", "io", "mail"]},
-        ["queues/quorum/%2F/cpu/status"],
-    )
+    assert (down, len(asked[1:])) == ({quorum_members.UNKNOWN: [*"vwxyz"]}, 3)
 
 
 def test_reports_unresponsive_worker_node() -> None:
