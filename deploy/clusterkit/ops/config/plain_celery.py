@@ -17,7 +17,7 @@ from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core.config import url_variables
 from clusterkit.runtime.core.store import chord_state
-from clusterkit.runtime.core.store.connection import store_addresses
+from clusterkit.runtime.core.store.connection import REPLY_TIMEOUT, store_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"
-#: Seconds of silence after which Sentinel gives up a master. Celery would wait 120 s, and RedBeat forever.
-_STORE_TIMEOUT: Final = 5
 #: The loader and the modules that it imports.
 _COPIED: Final = (
     *("compat/app/loader", "compat/app/bindings", "compat/app/targets"),
@@ -207,7 +205,7 @@ def _store_tls(file: ClusterFile) -> dict[str, Any]:
 def _sentinel_login(file: ClusterFile) -> dict[str, Any]:
     login, tls = store_addresses(file)[0], _store_tls(file)
     credentials = {"username": login.username, "password": login.password}
-    return {**credentials, "socket_timeout": _STORE_TIMEOUT, "ssl": bool(tls), **tls}
+    return {**credentials, "socket_timeout": REPLY_TIMEOUT, "ssl": bool(tls), **tls}
 
 
 def _schedule(file: ClusterFile) -> dict[str, Any]:
@@ -220,7 +218,7 @@ def _schedule(file: ClusterFile) -> dict[str, Any]:
         "username": addresses[0].username,
         "password": addresses[0].password,
         "db": addresses[0].database,
-        "socket_timeout": _STORE_TIMEOUT,
+        "socket_timeout": REPLY_TIMEOUT,  # RedBeat would wait forever for a silent master
     }
     return {
         "redbeat_key_prefix": PREFIX,
@@ -243,7 +241,8 @@ def _results(producer: Producer, file: ClusterFile) -> dict[str, Any]:
         "result_accept_content": ["json"],
         "redis_username": login.username,  # Celery 5.5 ignores the user name in a Sentinel URL
         "redis_backend_use_ssl": tls or None,
-        **({"redis_socket_timeout": _STORE_TIMEOUT} if file.result_master else {}),
+        # Celery would wait 120 s for a master that Sentinel has given up.
+        **({"redis_socket_timeout": REPLY_TIMEOUT} if file.result_master else {}),
         "result_backend_transport_options": (
             {"master_name": file.result_master, "sentinel_kwargs": sentinel} if file.result_master else {}
         ),

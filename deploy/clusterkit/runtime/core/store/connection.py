@@ -53,7 +53,7 @@ _FAILOVER_TIMEOUT: Final = 90.0
 #: The following are also in seconds.
 RETRY_INTERVAL: Final = 0.5
 _LOG_INTERVAL = 10.0
-_CONNECT_TIMEOUT, _REPLY_TIMEOUT = 3.0, 5.0
+_CONNECT_TIMEOUT, REPLY_TIMEOUT = 3.0, 5.0
 _SENTINEL_TIMEOUT = 1.5  # short, because there are other Sentinels to try
 #: The server's default `maxclients`, so in effect no limit.
 _MAX_CONNECTIONS = 10_000
@@ -295,7 +295,7 @@ def store_client(
         "username": addresses[0].username,
         "password": addresses[0].password,
         "socket_connect_timeout": min(timeout or _CONNECT_TIMEOUT, _CONNECT_TIMEOUT),
-        "socket_timeout": timeout or _REPLY_TIMEOUT,
+        "socket_timeout": timeout or REPLY_TIMEOUT,
         "socket_keepalive": True,
         "socket_keepalive_options": KEEPALIVE,
         # With RESP3, redis-py sends commands that the ACLs deny.

@@ -11,7 +11,7 @@ from clusterkit.runtime.contract.schedule_keys import DUE
 from clusterkit.runtime.core.store.chord_state import KEPT
 from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.core.store.connection import without_retries
-from tests.support.servers.resultstore import running, wait_until
+from tests.support.servers.resultstore import running, suspended, wait_until
 from tests.support.stock import stockcelery
 
 
@@ -25,14 +25,9 @@ def store(tmp_path_factory):
 def frozen_replicas(store):
     master = store.master()
     store.admin(master).config_set("min-replicas-to-write", 0)  # only the writer's own wait protects it
-    replicas = [store.processes[address] for address in store.addresses if address != master]
-    for replica in replicas:
-        replica.send_signal(signal.SIGSTOP)
-    try:
+    first, second = (store.admin(address) for address in store.addresses if address != master)
+    with suspended(first), suspended(second):
         yield
-    finally:
-        for replica in replicas:
-            replica.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.parametrize("change", ["save", "reschedule", "delete"])
