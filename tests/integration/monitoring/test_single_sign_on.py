@@ -129,7 +129,7 @@ def test_people_sign_in_with_their_own_role_and_cannot_forge_another(url: str) -
         page.get_by_role("button", name="Pause").first.click()
         page.locator("[name=reason]").fill("a test")
         browser.confirm(page, "Pause")
-        browser.follow(page.get_by_role("link", name="Audit"))
+        browser.follow(page.get_by_role("link", name="Audit", exact=True))
         assert re.search(r"(?s)ann@example.org.*queue pause", page.get_by_role("table").inner_text())
 
         page.set_extra_http_headers({PROXY_HEADER: "ann@example.org"})

@@ -23,10 +23,10 @@ from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.monitor import timetable
+from clusterkit.runtime.monitor.catalogue import queues, tasks
 from clusterkit.runtime.monitor.exporter import Certificates
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.metrics import Metrics
-from clusterkit.runtime.monitor.queues import health
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
@@ -64,7 +64,7 @@ def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, l
 def test_warns_of_a_task_that_only_retries(
     cluster: LocalCluster, workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "_RETRYING_AFTER", 0)
+    monkeypatch.setattr(tasks, "_RETRYING_AFTER", 0)
     app = operator_app(cluster.model)
     node = workers.launch("keysapp", "--concurrency", "1")
     for result in [app.send_task(WORK, ["", 0, "keep retrying"], queue="io") for _ in range(6)]:
@@ -125,7 +125,7 @@ def test_reports_new_nodes_whose_new_task_hangs(
     workers.stop(old)
     workers.join(old)
 
-    monkeypatch.setattr(health, "_STALLED_AFTER", 1)
+    monkeypatch.setattr(queues, "_STALLED_AFTER", 1)
     pools = ("prefork", "threads", "solo")
     for name in [workers.launch("keysapp", "--pool", pool, "--concurrency", "1") for pool in pools]:
         workers.wait_until_ready(name)
