@@ -46,4 +46,4 @@ def for_redbeat(client: redis.Redis, replicas: int, schedule_key: str) -> redis.
 
 def for_stock_backend(client: redis.Redis, replicas: int) -> redis.Redis:
     """Return the same for Celery's own backend, with which a producer stores a chord's size and a group."""
-    return _confirming(client, replicas, {"SET", "SETEX"}, [])
+    return _confirming(client, replicas, {"SET", "SETEX", "EXPIRE"}, [])

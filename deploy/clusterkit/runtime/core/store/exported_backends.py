@@ -44,8 +44,13 @@ class RedisBackend(redis.RedisBackend):
         """Store the size. Keep it and a saved header longer than a result, since the tasks may be queued."""
         super().set_chord_size(group_id, chord_size)
         if lifetime := getattr(self, "chord_expires", self.expires):  # the first is new in Celery 5.7
-            for key in (self.get_key_for_group(group_id, suffix) for suffix in (".s", "")):
-                self.ensure(self.client.expire, (key, lifetime + self.app.loader.chord_kept))
+            self.ensure(self._keep_chord, (group_id, lifetime + self.app.loader.chord_kept))
+
+    def _keep_chord(self, group_id: str, seconds: int) -> None:
+        with self.client.pipeline() as commands:
+            for suffix in (".s", ""):
+                commands.expire(self.get_key_for_group(group_id, suffix), seconds)
+            commands.execute()
 
 
 class SentinelBackend(RedisBackend, redis.SentinelBackend):

@@ -77,11 +77,13 @@ CHORD = "chord([add.clone()], add.clone(), app=app).delay()"
         ("planner", f"{WITHOUT_USER}; entry.delete()"),
         ("app", CHORD),
         ("app", "app.GroupResult('saved', []).save()"),
+        ("app", "app.backend.client.expire('celery-taskset-meta-open.s', 600)"),
     ],
-    ids=["save", "delete", "older RedBeat", "chord", "group"],
+    ids=["save", "delete", "older RedBeat", "chord", "group", "lifetime"],
 )
 def test_a_write_with_celery_env_fails_until_a_replica_has_it(store, tmp_path, producer, write):
     stockcelery.export(Producer(name=producer), store.file(f"producer-{producer}"), tmp_path)
+    store.admin(store.master()).set("celery-taskset-meta-open.s", 1)
     with frozen_replicas(store):
         assert stockcelery.run(WRITE.format(write=write), tmp_path) == ["NotConfirmedError", "empty"]
     done = ["sent" if write == CHORD else "empty"]
