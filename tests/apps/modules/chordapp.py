@@ -1,4 +1,7 @@
-"""An app that keeps its results in django-celery-results. Its tasks record their runs in the file `$RUNS`."""
+"""An app that keeps its results in django-celery-results. Its tasks record their runs in the file `$RUNS`.
+
+It has no settings module, so Celery's Django fixup does not close the connections that a process inherits.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ import dj_database_url
 import django
 from celery import Celery, chord, signals
 from django.conf import settings
+from django.db import connection
 
 settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES={"default": dj_database_url.config()})
 django.setup()
@@ -50,6 +54,8 @@ for function in (start, first, twice, slow, body):
 @signals.task_postrun.connect  # type: ignore[untyped-decorator]
 def record(task: Any, retval: Any, **_: Any) -> None:
     """Record a run, which the chord has counted by now. The first run of `twice` is never acknowledged."""
+    with RUNS.with_name("sessions").open("a") as sessions:
+        sessions.write(f"{connection.connection.info.backend_pid} {os.getpid()}\n")
     with RUNS.open("a") as runs:
         runs.write(f"{task.name}={retval}\n")
     if task.name == "twice" and not task.request.delivery_info["redelivered"]:

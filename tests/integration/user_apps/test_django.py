@@ -77,6 +77,7 @@ def test_tasks_succeed_after_a_database_restart(app: Celery, database: Postgres)
     work()
 
 
+@pytest.mark.gate
 def test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice(
     cluster: LocalCluster, app: Celery, database: Postgres, tmp_path: Path
 ) -> None:
@@ -87,8 +88,11 @@ def test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice(
         workers.wait_until_ready(workers.launch(ENTRY, "--concurrency", "2", **variables))
         app.send_task("start", queue="default")
         eventually(lambda: "body=3" in runs.read_text(), what="the body runs")
+        eventually(lambda: "slow=2" in runs.read_text(), what="its sender ends")
         expected = {"opening": 2, "twice=1": 2, "slow=2": 1, "closing": 2, "body": 1}
         assert {name: runs.read_text().count(name) for name in expected} == expected
+        sessions = {tuple(line.split()) for line in (tmp_path / "sessions").read_text().splitlines()}
+        assert len(dict(sessions)) == len(sessions), "two processes have shared a database connection"
     cluster.healthy()
 
 

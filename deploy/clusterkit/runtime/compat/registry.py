@@ -232,6 +232,16 @@ PATCHES: Final = (
         evidence=("celery/django-celery-results#397",),
     ),
     Patch(
+        "results.django_results:patch_inherited_connections",
+        fixes="With django-celery-results and `settings.configure()`, the processes that replace dead ones"
+        " share one database connection, so a task can hang or read another's reply.",
+        versions="Celery 5.7",
+        roles=Role.WORKER,
+        requires=("celery.signals:worker_before_create_process",),
+        test="test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice",
+        evidence=(WITHHELD,),
+    ),
+    Patch(
         "scheduler.crontabs:patch_crontab_dst",
         fixes="Crontab schedules skip runs when daylight saving time ends.",
         versions="Celery 5.7",

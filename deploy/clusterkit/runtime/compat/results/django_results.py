@@ -1,4 +1,4 @@
-"""Lets a chord finish with django-celery-results although one of its header tasks ran twice.
+"""Lets tasks and chords finish with django-celery-results although a pool process has died.
 
 Its backend counts down once for each run, not for each task. If the count reaches zero while a header task is
 unfinished, the backend deletes the counter and never sends the body (django-celery-results 2.6). It also
@@ -10,14 +10,32 @@ because apps such as Nautobot use their own subclass.
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Final
 
+from celery import signals
 from celery.canvas import maybe_signature
+
+#: Django imports this module for an installed app.
+_MODELS: Final = "django_celery_results.models"
+
+
+def patch_inherited_connections() -> None:
+    """Close the main process's database connections before each fork, if the app uses the library.
+
+    That process reads or stores the result of a task whose pool process has died. Celery's Django fixup would
+    drop the connection in each new process, but is active only with `$DJANGO_SETTINGS_MODULE`.
+    """
+    if _MODELS in sys.modules:
+        signals.worker_before_create_process.connect(_close_connections)
+
+
+def _close_connections(**_: Any) -> None:
+    sys.modules["django.db"].connections.close_all()
 
 
 def patch_chord_counter() -> None:
     """Keep a chord's count at 1 until its body is sent, if the app uses the library."""
-    if "django_celery_results.models" not in sys.modules:  # Django imports it for an installed app
+    if _MODELS not in sys.modules:
         return
     from django.db import router  # noqa: PLC0415 - optional dependencies
     from django.db.models import F  # noqa: PLC0415
