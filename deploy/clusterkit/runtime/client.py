@@ -223,7 +223,7 @@ def _has_private_group(found: os.stat_result) -> bool:
 
 
 def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection:
-    """Return an open connection to the broker of `app`, waiting at most `timeout` seconds.
+    """Return an open connection to the broker of `app`. Each node gets an equal share of `timeout` seconds.
 
     Raises:
         ClusterUnreachableError: The broker did not respond, or refused the credentials.
@@ -233,7 +233,8 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
     connection.connect_timeout = timeout / (len(connection.alt) or 1)  # the first broker may hang
     where = f"the broker of cluster {file.cluster!r} at {connection.hostname}:{connection.port}"
     try:
-        connecting.connect(connection, timeout)
+        # No overall deadline: the command's attempt to reach one dead host through SSH could use it up.
+        connecting.connect(connection, None)
     except AccessRefused as error:
         connection.collect()
         raise ClusterUnreachableError(f"{where} refused our credentials", next_step=file.renewal) from error

@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -44,6 +45,17 @@ def test_a_broker_that_hangs_leaves_time_for_the_others() -> None:
         urls = f"amqp://127.0.0.1:{hangs.getsockname()[1]};memory://"
         app = protect(client.ScriptApp("unit", broker=urls, set_as_current=False))
         assert client.connect_broker(app, file, 1.0).transport_cls == "memory"
+
+
+def test_a_broker_that_fails_after_the_whole_timeout_leaves_the_others_their_turn(monkeypatch) -> None:
+    def through_ssh(*_: Any) -> None:  # as the command's first attempt to reach a dead host
+        time.sleep(0.3)
+        raise TimeoutError
+
+    monkeypatch.setattr(socket.socket, "connect", through_ssh)
+    file: Any = SimpleNamespace(cluster="unit")
+    app = protect(client.ScriptApp("unit", broker="amqp://127.0.0.1:1;memory://", set_as_current=False))
+    assert client.connect_broker(app, file, 0.2).transport_cls == "memory"
 
 
 @pytest.mark.parametrize("server", ["broker", "store"])
