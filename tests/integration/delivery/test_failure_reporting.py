@@ -37,7 +37,8 @@ EMPTY_EMBED = b'{"callbacks": null, "errbacks": null, "chain": null, "chord": nu
 #: Name -> a body that no worker can decode, and extra message properties.
 UNREADABLE: dict[str, tuple[bytes, dict[str, Any]]] = {
     "a value that only looks like a date": (INVALID_DATE + EMPTY_EMBED, {}),
-    "nested too deep": (b"[[" + b"[" * 50_000 + b"]" * 50_000 + b"], {}, " + EMPTY_EMBED, {}),
+    # On Python 3.15, only the size of the stack limits the depth.
+    "nested too deep": (b"[[" + b"[" * 500_000 + b"]" * 500_000 + b"], {}, " + EMPTY_EMBED, {}),
     "another serializer": (b"- []\n- {}\n- {}\n", {"content_type": "application/x-yaml"}),
     "a megabyte that breaks off": (b'[["' + b"x" * 2**20, {}),
 }
