@@ -6,7 +6,10 @@ import functools
 import os
 import tempfile
 from dataclasses import dataclass, field
-from typing import IO
+from typing import IO, Final
+
+#: For a Python that was built without `memfd_create`. A container may have no other writable folder.
+_SHARED: Final = "/dev/shm"  # noqa: S108 - the file has no name
 
 
 @dataclass(frozen=True)
@@ -36,7 +39,7 @@ def _opened(file: MemoryFile, _pid: int) -> IO[bytes]:
     opened = (
         os.fdopen(os.memfd_create(file.name), "w+b", closefd=False)
         if hasattr(os, "memfd_create")
-        else tempfile.TemporaryFile()  # noqa: SIM115 - stays open
+        else tempfile.TemporaryFile(dir=_SHARED if os.access(_SHARED, os.W_OK) else None)  # noqa: SIM115 - stays open
     )
     opened.write(file.content.encode())
     opened.flush()
