@@ -156,12 +156,14 @@ PATCHES: Final = (
         "app.nesting:patch_nesting",
         fixes="If a chord's body ends in a group, as in a chain of three groups, the next step runs once for"
         " each member, and a task that is replaced by that chord never finishes. The results of a group"
-        " inside a group can arrive in reverse order. A chord can wait forever for a chord in its header.",
+        " inside a group can arrive in reverse order. A chord can wait forever for a chord in its header."
+        " In a nested or frozen chain, the caller's results of a group before another step stay PENDING.",
         versions="Celery 5.7",
         roles=Role.PRODUCER,
         requires=(
             "celery.canvas:_chain.prepare_steps(self, args, kwargs, tasks)",
             "celery.canvas:group._freeze_unroll(self, new_tasks)",
+            "celery.canvas:group._unroll_tasks(self, tasks)",
             "celery.canvas:chord.run(self, header, body)",
             "celery.app.task:Task.replace(self, sig)",
             *(() if NEEDS_BACKPORTS else ("celery.canvas:_clear_chord_option(sig)",)),

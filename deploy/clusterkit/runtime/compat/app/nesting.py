@@ -26,6 +26,7 @@ def patch_nesting() -> None:
     """Make nested chains, groups and chords run each task once, with the results of its previous step."""
     _chain.prepare_steps = _prepare_joined
     group._freeze_unroll = _freeze_in_order
+    group._unroll_tasks = _clone_members
     chord.run = _run_for_outer_chord
     Task.replace = _replace_with_one_result
     if _clear_chord_option:
@@ -42,9 +43,24 @@ def _prepare_joined(self: _chain, args: Any, kwargs: Any, tasks: Any, *more: Any
                 tasks[-1] = _followed_by(tasks[-1], step)
             else:
                 tasks.append(step)
-        if not options.get("clone", True):  # `freeze` gives the ids to the chain's own steps
-            self.tasks = tasks
+        steps = tasks
+    is_joined = steps is tasks
+    if not options.get("clone", True) and (is_joined or any(isinstance(step, group) for step in steps[:-1])):
+        # `freeze` gives the ids to the chain's own steps, but only to a copy of a group that has a next step.
+        self.tasks = tasks = [*map(_with_ids, steps[:-1]), steps[-1]]
     return _prepare_steps(self, args, kwargs, tasks, *more, **options)
+
+
+def _with_ids(step: Any) -> Any:
+    """Return ``step``, or for a group a copy whose tasks have their ids."""
+    if not isinstance(step, group):
+        return step
+    copy = step.clone()
+    copy.tasks = [_with_ids(member.clone()) for member in copy.tasks]
+    for member in copy.tasks:
+        if not isinstance(member, group) and any(_steps([member], copy._app)):
+            member.freeze()
+    return copy
 
 
 def _replace_with_one_result(self: Task, sig: Any) -> Any:
@@ -94,6 +110,11 @@ def _freeze_in_order(self: group, *args: Any) -> Any:
     return _freeze_unroll(group([*_members(self.tasks, self._app)], app=self._app), *args)
 
 
+def _clone_members(self: group, tasks: Any) -> Iterator[Any]:
+    """Yield the members of a generator. Celery would number those of each nested group from 0 again."""
+    return (member.clone() for member in _members(tasks, self._app))
+
+
 def _members(tasks: Any, app: Any) -> Iterator[Any]:
     for task in tasks:
         member = maybe_signature(task, app=app)
@@ -107,9 +128,12 @@ def _steps(tasks: Any, app: Any) -> Iterator[Any]:
     """Yield the steps of a chain as Celery runs them: without nested chains and empty groups."""
     for task in tasks:
         step = maybe_signature(task, app=app if type(task) is dict else None)
+        members = step.tasks if isinstance(step, group) and type(step.tasks) in {list, tuple} else None
         if isinstance(step, _chain):
             yield from _steps(step.tasks, app)
-        elif not (isinstance(step, group) and type(step.tasks) in {list, tuple} and not step.tasks):
+        elif members and not members[1:] and isinstance(members[0], _chain):  # Celery unpacks this group
+            yield from _steps(members, app)
+        elif members is None or members:
             yield step
 
 
