@@ -191,10 +191,14 @@ PATCHES: Final = (
     Patch(
         "results.parent_checks:patch_parent_checks",
         fixes="clusterkit's result store client retries during an outage, so `get()` would overrun its"
-        " timeout while it checks the earlier tasks of a chain or chord.",
+        " timeout while it checks the earlier tasks of a chain or chord. That check also fails if the"
+        " caller cannot decode an earlier task's result.",
         versions="Celery 5.7",
         roles=Role.PRODUCER,
-        requires=("celery.result:AsyncResult._maybe_reraise_parent_error(self)",),
+        requires=(
+            "celery.result:AsyncResult._maybe_reraise_parent_error(self)",
+            "celery.result:AsyncResult._parents(self)",
+        ),
         test="test_a_timeout_ends_a_wait_while_the_store_is_down",
         evidence=(NOT_A_BUG,),
     ),

@@ -79,13 +79,13 @@ def _throw_first_failure(group: Any, callback: Any = None, propagate: bool = Tru
             result.maybe_throw(callback=callback, propagate=propagate)
 
 
-def _ids_of(result: Any) -> Iterator[str]:
-    """Yield the ids of the tasks that ``result`` stands for, and of those before them."""
+def _ids_of(result: Any, *, with_parents: bool = True) -> Iterator[str]:
+    """Yield the ids of the tasks that ``result`` stands for, and by default of those before them."""
     while result is not None:
         for member in getattr(result, "results", ()):
-            yield from _ids_of(member)
+            yield from _ids_of(member, with_parents=with_parents)
         yield getattr(result, "id", "")
-        result = getattr(result, "parent", None)
+        result = getattr(result, "parent", None) if with_parents else None
 
 
 def _unknown(results: list[Any]) -> list[Any]:
@@ -134,23 +134,47 @@ class ResultConsumer(_Consumer):
         self._polled_at = time.monotonic()
         #: On a shared backend: the task ids and the `on_message` of each wait that has one.
         self._listeners: dict[int, tuple[set[str], Callable[[Any], object]]] = {}
+        #: For each wait: the errors of the undecodable results that it has yet to look at, by task id.
+        self._undecodable: dict[int, dict[str, Exception]] = {}
+        self._decode_result = self._decode_or_error
 
-    def _wait_for_pending(self, result: Any, *args: Any, on_message: Any = None, **options: Any) -> Any:
-        if not (on_message and self.app.conf.get("result_backend_thread_safe")):
-            return super()._wait_for_pending(result, *args, on_message=on_message, **options)
-        # Celery has one `on_message` for all threads and greenlets that share the backend.
-        return self._listening(result, on_message, super()._wait_for_pending(result, *args, **options))
-
-    def _listening(self, result: Any, on_message: Callable[[Any], object], wait: Any) -> Iterator[None]:
-        listener = set(_ids_of(result)), on_message
-        self._listeners[id(listener)] = listener
+    def _decode_or_error(self, stored: bytes) -> Any:
+        """Return a result's fields, or the error. Any wait reads all results, so it must not raise here."""
         try:
-            yield from wait
+            return self.backend.decode_result(stored)
+        except Exception as error:  # noqa: BLE001 - raised in the waits for this result
+            return error
+
+    def _wait_for_pending(
+        self, result: Any, *, on_interval: Any = None, on_message: Any = None, **options: Any
+    ) -> Iterator[None]:
+        errors: dict[str, Exception] = {}
+
+        def check() -> None:
+            own = set(_ids_of(result, with_parents=False)) if errors else ()
+            while errors:
+                task_id, error = errors.popitem()
+                if task_id in own:
+                    raise error
+            if on_interval:
+                on_interval()
+
+        self._undecodable[id(errors)] = errors
+        if on_message and self.app.conf.get("result_backend_thread_safe"):
+            # Celery has one `on_message` for all threads and greenlets that share the backend.
+            self._listeners[id(errors)], on_message = (set(_ids_of(result)), on_message), None
+        try:
+            yield from super()._wait_for_pending(result, on_interval=check, on_message=on_message, **options)
         finally:
-            del self._listeners[id(listener)]
+            del self._undecodable[id(errors)]
+            self._listeners.pop(id(errors), None)
 
     def on_state_change(self, meta: Any, message: Any) -> None:
-        """Handle a task's new state."""
+        """Handle a task's new state, or the error of decoding the state on the channel of ``message``."""
+        if isinstance(meta, Exception):
+            for errors in [*self._undecodable.values()]:
+                errors[self.backend._strip_prefix(message["channel"])] = meta
+            return
         for ids, on_message in [*self._listeners.values()]:
             if meta.get("task_id") in ids:
                 on_message(meta)
@@ -198,7 +222,7 @@ class ResultConsumer(_Consumer):
             batch = wanted[start : start + _BATCH]
             values = self.backend.mget([self._get_key_for_task(pending.id) for pending in batch])
             for pending, stored in zip(batch, values, strict=True):
-                remember(pending, stored and self._decode_result(stored))
+                remember(pending, stored and self.backend.decode_result(stored))
                 if pending._cache and (bucket := self.buckets.pop(pending, None)) is not None:
                     bucket.append(pending)
 
@@ -304,8 +328,8 @@ class ResultConsumer(_Consumer):
         for key, stored in zip(keys, self.backend.fail_fast_client.mget(keys), strict=True):
             meta = self._decode_result(stored) if stored else {"status": states.PENDING}
             if stored:
-                self.on_state_change(meta, None)
-            if meta["status"] not in states.READY_STATES:
+                self.on_state_change(meta, {"channel": key})
+            if isinstance(meta, dict) and meta["status"] not in states.READY_STATES:
                 unfinished[self.backend._strip_prefix(key)] = meta["status"]
         for meta in self.backend.revoked_of(unfinished):
             self.on_state_change(meta, None)

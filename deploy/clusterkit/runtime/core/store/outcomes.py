@@ -10,12 +10,14 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import redis.exceptions
 from celery import states
 from celery.backends.redis import RedisBackend
+from kombu.exceptions import DecodeError
 
 from clusterkit.runtime.contract.job_records import task_id
 from clusterkit.runtime.core.store.backend import Backend
@@ -27,7 +29,7 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 #: The limits of one read, in results and in bytes. The store serves other clients between reads.
 _BATCH, _BATCH_BYTES = 1_000, 8 * 2**20
@@ -190,7 +192,7 @@ class Results:
             if isinstance(backend, RedisBackend):
                 metas = self._read_together(ids)
             else:
-                metas = [backend.get_task_meta(name, cache=False) for name in ids]
+                metas = [_or_failure(partial(backend.get_task_meta, cache=False), name) for name in ids]
             if with_revokes and isinstance(backend, Backend):
                 metas = backend.ensure(self._with_revokes, (dict(zip(ids, metas, strict=True)),))
         self._busy += time.monotonic() - started
@@ -209,4 +211,12 @@ class Results:
         largest = max(map(len, filter(None, values)), default=0)
         self._largest = max(self._largest, largest)
         self._batch = max(min(2 * self._batch, _BATCH, _BATCH_BYTES // self._largest), 1)
-        return [backend.decode_result(stored) if stored else _PENDING for stored in values]
+        return [_or_failure(backend.decode_result, stored) if stored else _PENDING for stored in values]
+
+
+def _or_failure(read: Callable[[Any], dict[str, Any]], source: Any) -> dict[str, Any]:
+    """Return the result that ``read`` gives. One that this process cannot decode fails only its own item."""
+    try:
+        return read(source)
+    except DecodeError as error:
+        return {"status": states.FAILURE, "result": error}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import math
 import signal
@@ -27,6 +28,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult
+from kombu.exceptions import DecodeError
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 
 from clusterkit.ops.state.credentials import pki
@@ -36,6 +38,7 @@ from clusterkit.runtime.compat.results import parent_checks, result_consumer
 from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.job_records import task_id as id_of_item
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import connection, revokes, settled
 from clusterkit.runtime.core.store.chord_state import ChordState
@@ -46,6 +49,7 @@ from clusterkit.runtime.core.store.connection import (
     ping_store,
     store_client,
 )
+from clusterkit.runtime.core.store.outcomes import Results
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
 from clusterkit.runtime.monitor.catalogue.store_capacity import CLOSED_AT_ONCE
 from clusterkit.runtime.scheduler.scheduler import Scheduler
@@ -760,6 +764,62 @@ def test_a_timeout_ends_a_wait_while_the_store_is_down(
         store.start()
         worker.store_result("last", 3, "SUCCESS")
         assert client.wait(waited_for, timeout=120) == ([3] if "group" in kind else 3)
+
+
+#: A value of a type that only the workers have registered.
+UNKNOWN_TYPE = {"__type__": "fraction", "__value__": "1/3"}
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize("seen_by", ["message", "poll"])
+def test_an_undecodable_result_fails_only_its_own_wait(
+    store: Store, monkeypatch: pytest.MonkeyPatch, seen_by: str, is_group: bool
+) -> None:
+    def awaited(name: str) -> Any:
+        result = producer.AsyncResult(f"{name}-{seen_by}-{is_group}")
+        return producer.GroupResult(name, [result]) if is_group else result
+
+    def finish(name: str, value: Any) -> None:
+        task_id = f"{name}-{seen_by}-{is_group}"
+        fields = {"status": "SUCCESS", "result": value, "task_id": task_id}
+        write = worker.set if seen_by == "message" else worker.client.set
+        write(worker.get_key_for_task(task_id), json.dumps(fields))
+
+    def steps(*pairs: tuple[str, Any]) -> Callable[[], object]:
+        return functools.cache(lambda: [finish(*pair) for pair in pairs])  # once, when the wait has begun
+
+    monkeypatch.setattr(result_consumer, "_POLL_INTERVAL", 0.0 if seen_by == "poll" else math.inf)
+    worker, producer = store.app("worker").backend, store.app("producer")
+    own, _unread = awaited("own"), awaited("unread").then(print)
+    with pytest.raises(DecodeError):
+        own.get(timeout=60, on_interval=steps(("own", UNKNOWN_TYPE)))
+    value = awaited("other").get(timeout=60, on_interval=steps(("unread", UNKNOWN_TYPE), ("other", 1)))
+    assert value == ([1] if is_group else 1)
+    with pytest.raises(DecodeError):
+        own.get(timeout=60)
+
+
+def test_an_undecodable_result_does_not_fail_the_wait_for_a_later_step(store: Store) -> None:
+    parent_checks.patch_parent_checks()
+    worker, producer = store.app("worker").backend, store.app("producer")
+    worker.mark_as_done("price", UNKNOWN_TYPE)
+    worker.mark_as_done("text", "1/3")
+    worker.mark_as_failure("parser", DecodeError("the task's own"))
+    price, parser = producer.AsyncResult("price"), producer.AsyncResult("parser")
+    for parent in (price, producer.GroupResult("header", [price])):
+        assert producer.AsyncResult("text", parent=parent).get(timeout=60) == "1/3"
+    with pytest.raises(DecodeError, match="the task's own"):
+        producer.AsyncResult("body", parent=producer.GroupResult("header", [price, parser])).get(timeout=60)
+
+
+def test_an_undecodable_result_fails_only_its_own_item_of_a_job(store: Store) -> None:
+    prefix = "0" * 24
+    for index, value in enumerate([UNKNOWN_TYPE, 1]):
+        store.app("worker").backend.mark_as_done(id_of_item(prefix, index), value)
+    ended = dict(Results(store.app("producer").backend, prefix, time.time()).collect([0, 1], 60))
+    assert ended[1].get() == 1
+    with pytest.raises(DecodeError):
+        ended[0].get()
 
 
 def test_a_wait_raises_the_connection_error_of_a_parent_task(store: Store) -> None:
