@@ -116,7 +116,8 @@ def test_compares_the_memory_limit_with_the_largest_import(inventory: Inventory)
 
 
 def test_judges_the_schedules_calls(inventory: Inventory) -> None:
-    calls: Any = {name: [name, 0, []] for name in ("plain", "wrapped", "gone", "celery.backend_cleanup")}
+    built_in = ("celery.backend_cleanup", "celery.chain", "celery.chord", "celery.group")
+    calls: Any = {name: [name, 0, []] for name in ("plain", "wrapped", "gone", *built_in)}
     parameters = {"plain": "(to)", "wrapped": "(to)"}
     signatures: Any = {"parameters": parameters, "wrapped": ["wrapped"], "schedule": calls}
     found = rules.findings(inventory.load(), {"tasks": dict.fromkeys(parameters), "signatures": signatures})
@@ -124,6 +125,10 @@ def test_judges_the_schedules_calls(inventory: Inventory) -> None:
         "unfit-schedule-arguments": ("schedule entry 'plain': plain(to) requires to",),
         "doubtful-schedule-arguments": ("schedule entry 'wrapped': wrapped(to) requires to",),
         "unknown-scheduled-task": ("schedule entry 'gone': gone",),
+        "scheduled-workflow": (
+            "schedule entry 'celery.chain': a chain",
+            "schedule entry 'celery.group': a group",
+        ),
     }
 
 

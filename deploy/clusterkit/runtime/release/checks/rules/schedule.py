@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.runtime.release.checks import review
+from clusterkit.runtime.release.checks import review, signatures
 from clusterkit.runtime.release.checks.findings import Fix, Harm, rule
 
 if TYPE_CHECKING:
@@ -48,6 +48,23 @@ def duplicated_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """
     loading = [scheduler for scheduler in manifest.get("schedulers", []) if not scheduler["ignores_entries"]]
     yield from loading[1]["entries"] if loading[1:] else ()
+
+
+@rule(
+    "error",
+    "the scheduler cannot send a chain or a group, so these entries would never run",
+    fix="schedule a task whose function calls chain(...).delay() or group(...).delay()",
+    acceptable=True,
+)
+def scheduled_workflow(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Beat sends each entry as one task, and Celery's tasks `celery.chain` and `celery.group` cannot run it.
+
+    Such an entry fails on stock Celery too. [Schedule a task](../howto/schedule.md#schedule-a-workflow)
+    instead. Accept this finding if the app's own scheduler class sends workflows.
+    """
+    for name, call in signatures.scheduled(manifest.get("signatures")).items():
+        if call.task in {"celery.chain", "celery.group"}:
+            yield f"schedule entry {name!r}: a {call.task.removeprefix('celery.')}"
 
 
 @rule(
