@@ -420,6 +420,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
             result.id for result in sent
         }
     assert {runs(store, result) for result in sent} == {1}
+    assert all(f"{FAILED} did not take it" in letter.error for letter in kept(cluster, gate, DEAD))
     MEASUREMENTS.append(f"alarm: {len(sent)} failures dead-lettered, {len(kept(cluster, gate))} also kept")
     for queue in queues:
         app.send_task(TASK, [f"after {gate}", []], queue=queue)

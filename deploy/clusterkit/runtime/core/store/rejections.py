@@ -109,10 +109,10 @@ class Recorder:
         self._hour = time.monotonic()
         self._written = 0
 
-    def write(self, message: Message, error: BaseException, *, ran: bool = False) -> None:
+    def write(self, message: Message, error: BaseException, *, ran: bool = False, note: str = "") -> None:
         """Record that ``message`` was rejected because of ``error``.
 
-        ``ran`` is true if the task started and raised the error itself.
+        ``ran`` is true if the task started and raised the error itself. ``note`` follows the error's text.
         """
         # The body is not decoded again: the request of a task that has run still has its secrets.
         secrets = masking.secrets(message.headers or {}, None)
@@ -124,7 +124,7 @@ class Recorder:
                 counters.sent_by(sender_of(message.headers), task, "rejected")
         if self._store is None or not self._may_write(time.monotonic()):
             return
-        rejection = Rejection(type(error).__name__, detail, self._node, ran)
+        rejection = Rejection(type(error).__name__, f"{detail} ({note})" if note else detail, self._node, ran)
         self._waiting.append((PREFIX + fingerprint(message), json.dumps(asdict(rejection))))
         self.flush()
 

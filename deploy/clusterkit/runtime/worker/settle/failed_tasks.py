@@ -298,8 +298,11 @@ class Keeper:
             "Failed task %s is %s: cannot copy it to %s: %s; %s", task, fate, FAILED, problem, advice
         )
         if entry.is_held:
+            note = f"the task failed, and {FAILED} did not take it: {problem}"
             try:
-                rejections.recorder(self._app, self._node).write(request.message, entry.error, ran=True)
+                rejections.recorder(self._app, self._node).write(
+                    request.message, entry.error, ran=True, note=note
+                )
             finally:
                 send_reject(request)
 
