@@ -47,6 +47,12 @@ target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
 | `channel.error_for_code` | Name the inventory key that grants a refused queue. |
 | `Celery.redbeat_redis` | Make a change of a RedBeat entry wait for the store's replicas. |
 
+## In a node whose tasks are greenlets or coroutines
+
+| Target | Purpose |
+| --- | --- |
+| `Popen.__init__` | Mark a task's [subprocesses](howto/pools.md#subprocesses), so that they end with it. |
+
 ## In the command
 
 | Target | Purpose | If the target has changed |

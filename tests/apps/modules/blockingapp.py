@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import importlib
@@ -78,3 +79,19 @@ def convert(path: str, *, ignore_sigterm: bool = False) -> bool:
     Path(path).write_text(f"{os.getpid()} {detach()}")
     time.sleep(600)
     return True
+
+
+@app.task(name="convert_async")  # type: ignore[untyped-decorator]
+async def convert_async(path: str) -> None:
+    """Like the first run of `convert`."""
+    converter = await asyncio.create_subprocess_exec("/bin/sleep", "600", start_new_session=True)
+    await asyncio.to_thread(Path(path).write_text, f"{os.getpid()} {converter.pid}")
+    await converter.wait()
+
+
+@app.task(name="convert_and_wait")  # type: ignore[untyped-decorator]
+def convert_and_wait(path: str) -> None:
+    """Like the first run of `convert`, but wait for the converter even after an exception."""
+    with subprocess.Popen(["/bin/sleep", "600"]) as converter:
+        Path(path).write_text(f"{os.getpid()} {converter.pid}")
+        time.sleep(600)

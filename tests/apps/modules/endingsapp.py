@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,8 @@ def step(task: Any, ending: str = "") -> object:
         raise _ERRORS[ending]
     if ending == "runs out of retries" or (ending == "succeeds in a retry" and not task.request.retries):
         raise task.retry(countdown=0)
+    if ending == "retries in a thread":
+        ThreadPoolExecutor(1).submit(task.retry).result()
     if ending == "exits":
         sys.exit(1)
     if ending == "is replaced by a failing chain":

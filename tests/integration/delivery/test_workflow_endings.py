@@ -49,6 +49,7 @@ ENDINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "raises Ignore": ("PENDING", {}),
     "raises Reject": ("FAILURE", {}),
     "runs out of retries": ("FAILURE", {}),
+    "retries in a thread": ("FAILURE", {}),
     "exits": ("FAILURE", {}),
     "returns an unstorable result": ("FAILURE", {}),
     "exceeds its time limit": ("FAILURE", {"time_limit": 1}),

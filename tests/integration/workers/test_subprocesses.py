@@ -24,8 +24,8 @@ LIVE = everypool.LIVE
 pytestmark = pytest.mark.live_services()
 
 
-def start(workers: Workers, pool: str = "prefork", **variables: str) -> str:
-    options = ["--pool", pool, "--concurrency", "1"]
+def start(workers: Workers, pool: str = "prefork", slots: int = 1, **variables: str) -> str:
+    options = ["--pool", pool, "--concurrency", str(slots)]
     node = workers.launch("blockingapp", *options, **{"CLUSTERKIT_WATCHDOG": "0"} | variables)
     workers.wait_until_ready(node)
     return node
@@ -57,9 +57,9 @@ def runs(pid: int) -> bool:
 class Conversion:
     """A running task, its ``process`` and its ``converter``."""
 
-    def __init__(self, app: Celery, workers: Workers, **options: Any) -> None:
+    def __init__(self, app: Celery, workers: Workers, task: str = "convert", **options: Any) -> None:
         path = workers.folder / uuid.uuid4().hex
-        self.result = app.send_task("convert", [str(path)], queue=workers.queue, **options)
+        self.result = app.send_task(task, [str(path)], queue=workers.queue, **options)
         pids = eventually(lambda: path.read_text() if path.exists() else "", what="the converter runs")
         self.process, self.converter = map(int, pids.split())
 
@@ -86,10 +86,32 @@ def test_subprocesses_end_at_the_hard_time_limit(app: Celery, shared: Workers, i
     Conversion(app, shared, time_limit=5, kwargs={"ignore_sigterm": ignore_sigterm}).wait_for_converter()
 
 
-def test_subprocesses_end_with_a_terminated_task(cluster: LocalCluster, app: Celery, shared: Workers) -> None:
+@pytest.mark.gate
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGUSR1"])
+def test_subprocesses_end_with_a_terminated_task(
+    cluster: LocalCluster, app: Celery, shared: Workers, name: str
+) -> None:
     conversion = Conversion(app, shared)
-    operator_app(cluster.model).control.revoke(conversion.result.id, terminate=True)
+    operator_app(cluster.model).control.revoke(conversion.result.id, terminate=True, signal=name)
     conversion.wait_for_converter()
+
+
+@pytest.mark.parametrize("pool", [pytest.param("gevent", marks=pytest.mark.gate), "eventlet", "threads"])
+def test_only_the_subprocesses_of_a_stopped_greenlet_or_coroutine_end(
+    cluster: LocalCluster, app: Celery, workers: Workers, pool: str
+) -> None:
+    start(workers, pool, slots=3)
+    tasks = ["convert_async"] * 2 if pool == "threads" else ["convert", "convert_and_wait"]
+    of_finished_task = app.send_task("detach", queue=workers.queue).get(timeout=WAIT_TIMEOUT)
+    conversions = [Conversion(app, workers, task) for task in tasks]
+    if pool != "eventlet":  # which has no time limits
+        Conversion(app, workers, tasks[0], time_limit=3).wait_for_converter()
+    for conversion in conversions:
+        assert runs(conversion.converter)
+        operator_app(cluster.model).control.revoke(conversion.result.id, terminate=True)
+        conversion.wait_for_converter()
+    assert runs(of_finished_task)
+    os.kill(of_finished_task, signal.SIGKILL)
 
 
 def test_subprocesses_end_when_the_connection_is_lost(cluster: Any, app: Celery, shared: Workers) -> None:

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
-from celery import Celery
+from celery import Celery, current_task
 from celery.app import trace
 from celery.concurrency import get_implementation
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, Reject
 
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher
@@ -65,10 +65,11 @@ def step(folder: str, name: str, action: str) -> str | None:
         until, _ballast = time.thread_time() + 0.05, b"x" * BALLAST
         while time.thread_time() < until:
             pass
+    if action == "retry":
+        raise current_task.retry(exc=LookupError("no row"), countdown=5)
     errors = {
         "reject": Reject("no"),
         "fail": LookupError("no row"),
-        "retry": Retry(exc=LookupError("no row"), when=5),
         "unpicklable": Reject(KeywordError(status=503), requeue=True),
         "ignore": Ignore(),
         "replace": Ignore(REPLACED),

@@ -15,25 +15,26 @@ from zlib import crc32
 from celery import current_app, signals
 from celery.app.task import Context
 from celery.app.trace import trace_ok_t
-from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
+from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.internals import is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
-from clusterkit.runtime.compat.worker import soft_limit, tracer
+from clusterkit.runtime.compat.worker import green_pools, soft_limit, tracer
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.config import task_keys
-from clusterkit.runtime.core.publish import chord_bodies
+from clusterkit.runtime.core.publish import chord_bodies, retries
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.admit import unique
-from clusterkit.runtime.worker.execute import hand_over, revokes
+from clusterkit.runtime.worker.execute import coroutines, hand_over, revokes
 from clusterkit.runtime.worker.receive import duplicates, redelivery
 from clusterkit.runtime.worker.settle import failures
 
@@ -58,9 +59,10 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
     function with the same parameters, or the next function itself if it does not concern the task.
     """
     around_tracer = (
-        _end_subprocesses if in_pool_process else _notify_watchdog,
+        *([_end_subprocesses] if in_pool_process else [_notify_watchdog, _end_shared_subprocesses]),
         errbacks.with_task_headers,
         _note_secrets,
+        _note_retries,
         _contain_errors,
         _skip_revoked,
         _skip_duplicates,
@@ -101,7 +103,7 @@ def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[...
 
 
 def _end_subprocesses(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-    """Kill the task's subprocesses if its pool process is terminated. After a crash, the pool does that."""
+    """Kill the task's subprocesses if it or its process is terminated. After a crash, the pool does that."""
     tracker = subprocesses.Tracker.latest
     if not (tracker and subprocesses.is_supported()):
         return run
@@ -111,9 +113,37 @@ def _end_subprocesses(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]
         try:
             return run(uuid, args, kwargs, request)
         finally:
-            if is_process_terminating():  # the task is requeued before this process exits
+            # The task is requeued before this process exits. After SIGUSR1, the process does not exit at all.
+            if is_process_terminating() or tracker.is_terminated:
                 tracker.kill()
             tracker.end()
+
+    return trace
+
+
+def _end_shared_subprocesses(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Kill the subprocesses of a greenlet or coroutine that is terminated, or reaches its hard time limit."""
+    is_green = detect_environment() != "default"
+    if not ((is_green or hasattr(task, "clusterkit_awaits")) and subprocesses.is_supported()):
+        return run
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        subprocesses.mark_each_start(
+            is_green=is_green
+        )  # only now, because pool processes must not inherit it
+        shared, is_stopped = subprocesses.SharedRun(), False
+        token = shared.current.set(shared)
+        try:
+            outcome = run(uuid, args, kwargs, request)
+            is_stopped = bool(outcome.info) and isinstance(outcome.info.retval, coroutines.StoppedError)
+        except failures.HardTimeLimit:
+            is_stopped = True
+            raise
+        finally:
+            shared.current.reset(token)
+            if is_stopped or green_pools.is_terminated():
+                shared.kill()
+        return outcome
 
     return trace
 
@@ -135,6 +165,16 @@ def _note_secrets(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         found = request.pop(masking.Secrets, None) if request else None
         masking.running.set(masking.secrets(request or {}, (args, kwargs)) if found is None else found)
         return run(uuid, args, kwargs, request)
+
+    return trace
+
+
+def _note_retries(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Record whether the task's next attempt is sent during this run, for `_require_completion`."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        with retries.Run(task.name, uuid):
+            return run(uuid, args, kwargs, request)
 
     return trace
 
@@ -228,14 +268,19 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
     return call
 
 
-def _require_completion(_task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
-    """Fail the task if ``body``, its function or ``before_start``, exits or returns code that has not run."""
+def _require_completion(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Fail the task if ``body``, its function or ``before_start``, ends without having done its work.
+
+    That is if it exits, returns code that has not run, or raises ``Retry`` without having sent one.
+    """
 
     def call(*args: Any, **kwargs: Any) -> Any:
         try:
             result = body(*args, **kwargs)
         except BaseException as error:
             soft_limit.end()
+            if isinstance(error, Retry):
+                failures.check_retry(task, error)
             if isinstance(error, Exception) or failures.is_termination(error):
                 raise
             raise failures.TaskExitedError(

@@ -6,16 +6,21 @@ import functools
 import itertools
 import os
 import sys
+import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.concurrency.base import BasePool, apply_target
+
+from clusterkit.runtime.util.subprocesses import SharedRun
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 #: Seconds between checks whether the tasks of a stopping pool have finished.
 _POLL_INTERVAL: Final = 0.05
+#: Seconds that a terminated task has to end its own subprocesses.
+_GRACE: Final = 5.0
 
 
 class Greenlets:
@@ -101,6 +106,13 @@ def mark_terminated_greenlets(pool: BasePool) -> None:
         greenlet.terminated_by_worker = True
         if is_terminated():  # a task that was revoked before it started terminates its own greenlet
             return
+        run = (greenlet.gr_context or {}).get(SharedRun.current)
+        if (
+            run and run.number
+        ):  # the task may never end otherwise, because `with Popen()` waits for its process
+            timer = threading.Timer(_GRACE, run.kill)
+            timer.daemon = True
+            timer.start()
         if hasattr(greenlet, "wait"):  # eventlet
             greenlet.kill()
         else:

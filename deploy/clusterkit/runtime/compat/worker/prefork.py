@@ -118,6 +118,8 @@ class Pool(_Pool):
         Its task may be blocked in C, or catch or ignore the signal. SIGUSR1 asks for no exit: it only raises
         ``SoftTimeLimitExceeded`` in the task.
         """
+        if tracker := self.trackers.get(pid):
+            tracker.terminate()
         super().terminate_job(pid, sig)
         process, _ = self._process_by_pid(pid)
         if process is None or sig == signal.SIGUSR1 or pid in self._kills:

@@ -21,7 +21,7 @@ from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT, Headers
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.builtin import attachments
 from clusterkit.runtime.core.config import task_keys
-from clusterkit.runtime.core.publish import argsrepr, priorities, refusals, sender, tracing
+from clusterkit.runtime.core.publish import argsrepr, priorities, refusals, retries, sender, tracing
 from clusterkit.runtime.core.publish.deadline import TimedProducer
 from clusterkit.runtime.core.publish.routes import Router
 
@@ -213,7 +213,10 @@ class AMQP(CapturableAMQP, BaseAMQP):
                 with tracing.sending(name, message.headers.get("id", ""), headers):
                     if (group := in_group.get()) is not None:
                         return group.send_with(send, self.app, producer, name, message, options)
-                    return send(producer, name, message, **options)
+                    confirm = retries.expect(name, message.properties.get("correlation_id"))
+                    sent = send(producer, name, message, **options)
+                    confirm()
+                    return sent
             except AccessRefused as error:
                 raise refusals.explained(error, self.app) from error
 

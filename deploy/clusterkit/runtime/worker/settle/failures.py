@@ -8,13 +8,13 @@ whole worker (celery #10462). `wrappers` applies these helpers to every task on 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from billiard.einfo import ExceptionInfo
 from celery import states
 from celery.app.trace import TraceInfo, trace_ok_t
 from celery.backends.base import BaseKeyValueStoreBackend
-from celery.exceptions import Reject, WorkerTerminate
+from celery.exceptions import Reject, Retry, WorkerTerminate
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
@@ -22,6 +22,7 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime.compat.internals import exception_of, ignores_result, is_process_terminating
 from clusterkit.runtime.compat.worker import green_pools
 from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.core.publish import retries
 from clusterkit.runtime.core.store.backend import Backend
 
 if TYPE_CHECKING:
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from celery.app.task import Context
 
 logger = get_logger(__name__)
+
+#: The text of the ``Retry`` that `Task.retry` raises, without sending anything, if it has no request.
+_WITHOUT_REQUEST: Final = "Task can be retried"
 
 
 class TaskExitedError(RuntimeError):
@@ -42,6 +46,10 @@ class TaskExitedError(RuntimeError):
 
 class TaskMemoryError(RuntimeError):
     """Reported in place of a task's ``MemoryError``, which would make the worker's main process exit."""
+
+
+class RetryNotSentError(RuntimeError):
+    """The result of a task that raised ``Retry``, although no message for its next attempt was sent."""
 
 
 class HardTimeLimit(BaseException):
@@ -82,6 +90,36 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
             logger.exception("task handler %r raised an error; the task's outcome is unchanged", handler)
 
     return call
+
+
+def check_retry(task: Any, retry: Retry) -> None:
+    """Raise `RetryNotSentError` if the running ``task`` has raised ``retry`` without a confirmed message."""
+    run, given = retries.current.get(), vars(retry)
+    if run.has_retry:
+        return
+    if given.get("message") == _WITHOUT_REQUEST:
+        cause = (
+            "retry() was called where the task has no request: in a thread or greenlet that the task started,"
+            " or in a task that it called as a function. Call self.retry() in the task's own function"
+        )
+    elif given.get("is_eager"):
+        cause = "it came from a task that was run with apply(). Catch it, or pass throw=False to apply()"
+    elif run.has_copy:
+        return
+    elif _is_apps(task.retry) or (given.get("sig") and _is_apps(task.apply_async, task.app.send_task)):
+        # As with an outbox, the message may still be sent. A failure would end its workflow by mistake.
+        logger.warning(
+            "Task %s[%s] has left its retry to the app's code, which has yet to send it", run.name, run.id
+        )
+        return
+    else:
+        cause = "raising Retry sends nothing. Use `raise self.retry()`"
+    raise RetryNotSentError(f"the task raised Retry, but its next attempt was never sent: {cause}") from retry
+
+
+def _is_apps(*methods: Any) -> bool:
+    modules = (str(getattr(method, "__module__", "")) for method in methods)
+    return any(module.partition(".")[0] not in {"celery", "clusterkit"} for module in modules)
 
 
 def check_storable(task: Any, result: Any) -> None:

@@ -176,6 +176,16 @@ def test_a_retry_is_published_once_and_not_on_the_loop(worker: Worker, published
     assert published == [(1, False)]
 
 
+@every_pool
+def test_a_retry_in_a_thread_without_the_request_fails_the_task(worker: Worker, pool: str) -> None:
+    async def work(task: Any) -> None:
+        await asyncio.get_running_loop().run_in_executor(None, task.retry)
+
+    worker.start(work, pool, bind=True)
+    outcome, error = worker.run()
+    assert (outcome, type(error).__name__) == ("ack", "RetryNotSentError")
+
+
 async def gather(*children: Any) -> None:
     await asyncio.gather(*children)
 

@@ -6,17 +6,20 @@ import asyncio
 import functools
 import gc
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 import celery
 import celery.worker.consumer.consumer
 import pytest
+from amqp.exceptions import MessageNacked
 from celery import Celery, signals
 from celery.concurrency import solo, thread
 from celery.exceptions import Ignore, Reject, Retry
 from greenlet import GreenletExit, greenlet
 
 from clusterkit.runtime.configuration import protect
+from clusterkit.runtime.core.publish.producer import Producer
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.worker.consumer import Consumer
 from tests.support.fakes.workernode import Node
@@ -156,14 +159,98 @@ def test_an_unserializable_result_or_exception_fails_the_task(node: Node, work: 
         (Ignore(), ("ack", "PENDING")),
         (Reject("no", requeue=True), ("requeue", "PENDING")),
         (Reject("no"), ("dead", "FAILURE")),
-        (Retry(exc=ValueError("again")), ("ack", "RETRY")),
     ],
-    ids=["Ignore", "Reject, requeue", "Reject", "Retry"],
+    ids=["Ignore", "Reject, requeue", "Reject"],
 )
-def test_ignore_reject_and_retry_keep_their_meaning(node: Node, error: Exception, expected: Any) -> None:
+def test_ignore_and_reject_keep_their_meaning(node: Node, error: Exception, expected: Any) -> None:
     outcome, result = run(node, failing(error))
     state = result.state.replace("STARTED", "PENDING")  # the solo pool tracks the STARTED state
     assert (outcome, state) == expected
+
+
+def in_thread(function: Callable[[], Any]) -> Any:
+    with ThreadPoolExecutor(1) as helper:
+        return helper.submit(function).result()
+
+
+def subtask(task: Any) -> Any:
+    """Return another task, which retries once."""
+
+    def once(self: Any) -> Any:
+        return self.request.retries or self.retry()
+
+    return task.app.tasks.get("unit.sub") or task.app.task(once, name="unit.sub", bind=True, shared=False)
+
+
+def wrapped(task: Any) -> None:
+    try:
+        task.retry()
+    except Retry as error:
+        raise Retry("wrapped") from error
+
+
+def full(task: Any) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Producer, "publish", failing(MessageNacked()))
+        with pytest.raises(Reject):
+            task.retry()
+
+
+#: Each is followed by ``raise Retry()``. The text is a part of the task's error.
+UNSENT: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "nothing": (lambda _: None, "raising Retry sends nothing"),
+    "another task": (lambda task: subtask(task).delay(), "raising Retry sends nothing"),
+    "a refused publish": (full, "raising Retry sends nothing"),
+    "in a thread": (lambda task: in_thread(task.retry), "in a thread"),
+    "in a thread, after a child": (lambda task: (task.delay(), in_thread(task.retry)), "in a thread"),
+    "a called subtask": (lambda task: subtask(task)(), "called as a function"),
+    "a propagating subtask": (lambda task: subtask(task).apply(throw=True), "apply()"),
+}
+SENT: dict[str, Callable[[Any], Any]] = {
+    "retry": lambda task: task.retry(),
+    "autoretry": failing(KeyError()),
+    "no throw": lambda task: task.retry(throw=False),
+    "wrapped": wrapped,
+    "a new id": lambda task: task.retry(task_id="new"),
+    "after an eager subtask": lambda task: (subtask(task).apply().result, task.retry()),
+    "own copy": lambda task: task.apply_async(task_id=task.request.id),
+    "own copy, new id": lambda task: task.delay(),
+    "own copy from a thread": lambda task: in_thread(task.signature_from_request().delay),
+    "own copy from a thread, new id": lambda task: in_thread(task.delay),
+}
+
+
+def retrying(first: Callable[[Any], Any]) -> Callable[[Any], None]:
+    def work(task: Any) -> None:
+        first(task)
+        raise Retry
+
+    return work
+
+
+@pytest.mark.parametrize("way", UNSENT)
+def test_a_retry_that_was_never_sent_fails_the_task(node: Node, way: str) -> None:
+    first, cause = UNSENT[way]
+    calls: list[Any] = []
+    outcome, result = run(node, retrying(first), bind=True, on_failure=lambda *given: calls.append(given))
+    assert (outcome, result.state, type(result.result).__name__) == ("ack", "FAILURE", "RetryNotSentError")
+    assert cause in str(result.result)
+    assert len(calls) == 1
+
+
+@pytest.mark.parametrize("way", SENT)
+def test_a_retry_that_was_sent_is_no_failure(node: Node, way: str) -> None:
+    outcome, result = run(node, retrying(SENT[way]), bind=True, autoretry_for=(KeyError,))
+    assert (outcome, result.state) == ("ack", "RETRY")
+
+
+def test_a_task_class_may_send_a_retry_later(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    outbox: list[Any] = []
+    options = {"bind": True, "apply_async": lambda *call, **_: outbox.append(call)}
+    outcome, result = run(node, retrying(SENT["retry"]), **options)
+    assert (outcome, result.state, len(outbox)) == ("ack", "RETRY", 1)
+    assert "has yet to send it" in caplog.text
+    assert run(node, retrying(UNSENT["nothing"][0]), **options)[1].state == "FAILURE"
 
 
 @pytest.mark.parametrize("error", [ValueError("handler"), SystemExit(3), MemoryError()], ids=repr)
