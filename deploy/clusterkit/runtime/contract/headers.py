@@ -41,6 +41,8 @@ PRIORITY: Final = "clusterkit-failure-priority"
 CALL_ENCODING: Final = "clusterkit-call-encoding"
 #: On an executor's calls: an id under which the sender can cancel many messages at once.
 CALL_SCOPE: Final = "clusterkit-call-scope"
+#: On an executor's calls: true if the sender can decode a result that refers to one object twice.
+CALL_REFERENCES: Final = "clusterkit-call-references"
 #: The only header of a message whose headers could not be decoded: the error.
 UNREADABLE: Final = "clusterkit-unreadable"
 
