@@ -7,8 +7,18 @@ with ClusterExecutor() as executor:
 
 Functions are sent by name, so their module must be listed in the Celery setting `clusterkit_callables`.
 Arguments and results are sent as JSON that keeps their types. If the inventory allows pickle and cloudpickle
-is installed, any function and value can be sent. Calls are grouped into chunks, sized by the measured
-duration of a call.
+is installed, any function and value can be sent.
+
+No speed-up changes what a call receives or returns:
+
+- Calls are grouped into chunks, sized by the measured duration of a call. In a chunk, each call has its own
+  objects, and its outcome is encoded before the next call starts. The size affects only time limits and
+  cancellation.
+- A chunk has the function and a partial's arguments once. The worker decodes them again for each call, unless
+  they are immutable. A call that has one of their objects as an argument is sent with its own copy of them.
+- Results that are numbers, strings or `None` are encoded together, after the last call. They cannot change.
+- `map` without `chunksize` encodes an item when it sends it, as `ProcessPoolExecutor` does.
+- Large arrays and pickles travel as raw bytes. Each array is decoded into memory of its own.
 """
 
 from __future__ import annotations
@@ -435,9 +445,9 @@ class ClusterExecutor(Executor):
             RuntimeError: The executor was shut down.
         """
         fn, positional, keywords = _unwrapped(fn, args, kwargs)
-        function, common = self._prepared(fn, [], {})
+        function, shared, common = self._prepared(fn, [], {})
         arguments = {"a": positional, "k": keywords} if keywords else positional
-        call = calls.to_json([arguments], self._encoding)
+        call = calls.to_json([*calls.beside(shared, [arguments], self._encoding)], self._encoding)
         calls.check_size(call)
         future: CallFuture[T] = CallFuture()
         with self._work.lock:
@@ -482,9 +492,10 @@ class ClusterExecutor(Executor):
             return super().map(
                 cast("Callable[..., T]", fn), *iterables, timeout=timeout, buffersize=buffersize
             )
-        function, common = self._prepared(*_unwrapped(fn, (), {}))
+        function, shared, common = self._prepared(*_unwrapped(fn, (), {}))
         flat, encoding = len(iterables) == 1, self._encoding
-        items = iter(iterables[0] if flat else map(list, zip(*iterables, strict=False)))
+        arguments = iterables[0] if flat else map(list, zip(*iterables, strict=False))
+        items = calls.beside(shared, arguments, encoding, flat=flat)
         if chunksize is None:
             listed, chunks = list(items), []
             calls.check_json(listed, encoding)
@@ -531,16 +542,18 @@ class ClusterExecutor(Executor):
             batch.timed_as = f"{batch.function} {hash(batch.common)}"
         self._work.batches.append(batch)
 
-    def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, Encoded]:
-        """Return the name of `fn`, and what all its calls have in common."""
+    def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, list[Any], Encoded]:
+        """Return the name of `fn`, and what all its calls have in common, as objects and as JSON."""
         is_pickled = self._encoding is call_values.PICKLED
         if is_pickled and callable(fn):
             function, shared = calls.label(fn), [args, kwargs, maybe_evaluate(fn)]
         else:
             function, shared = self._name_of(fn), [args, kwargs]
-        common = calls.to_json(shared, self._encoding) if is_pickled or args or kwargs else NOTHING
+        common = (
+            calls.to_json(shared, self._encoding, together=True) if is_pickled or args or kwargs else NOTHING
+        )
         calls.check_size(common)
-        return function, common
+        return function, shared, common
 
     def _name_of(self, fn: Any) -> str:
         try:
@@ -554,9 +567,16 @@ class ClusterExecutor(Executor):
         return function
 
 
+def _only_prepends_arguments(fn: Any) -> bool:
+    """Return whether `fn` is a partial that has neither a `__call__` of its own nor a placeholder."""
+    if not isinstance(fn, functools.partial) or type(fn).__call__ is not functools.partial.__call__:
+        return False
+    return sys.version_info < (3, 14) or all(argument is not functools.Placeholder for argument in fn.args)
+
+
 def _unwrapped(
     fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Any, list[Any], dict[str, Any]]:
-    while isinstance(fn, functools.partial):
+    while _only_prepends_arguments(fn):
         fn, args, kwargs = fn.func, (*fn.args, *args), {**fn.keywords, **kwargs}
     return fn, list(args), kwargs

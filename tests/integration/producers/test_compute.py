@@ -6,6 +6,7 @@ import contextlib
 import functools
 import itertools
 import json
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -13,11 +14,12 @@ import sys
 import warnings
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, ProcessPoolExecutor
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import computeapp
 import joblib
@@ -26,6 +28,7 @@ import psutil
 import pytest
 from celery import Celery, chord
 from celery.exceptions import SoftTimeLimitExceeded
+from joblib.externals import loky
 
 from clusterkit.ops.config import plain_celery
 from clusterkit.ops.inventory.model import Producer
@@ -38,6 +41,7 @@ from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultToo
 from clusterkit.runtime.executor import ClusterExecutor
 from clusterkit.runtime.joblib_backend import ClusterBackend
 from clusterkit.runtime.util import capacity
+from tests.support.checks import executorprograms
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, printed_lines
@@ -49,18 +53,24 @@ SLOTS = 2
 #: The calls of a map of `computeapp.held` over a range from 0 that start before it is released. The first
 #: message starts first, but a node's batches can change the order of the others.
 STARTED = 1 + SLOTS
+GEVENT = ("gevent", "greenlet", "zope")
+#: The seeds of the generated programs that each test runs.
+FIRST_SEED = int(os.environ.get("TEST_SEED") or 0) * 10_000
+SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TEST_EXECUTOR_PROGRAMS") or 20))
 
 
 @contextlib.contextmanager
 def node(
-    cluster: LiveCluster, queue: str, folder: Path, *serializers: str, **variables: str
+    cluster: LiveCluster, queue: str, folder: Path, *serializers: str, pool: str = "prefork", **variables: str
 ) -> Iterator[Workers]:
     with contextlib.closing(Workers(cluster, queue, folder, "computeapp")) as workers:
-        for name in ("numpy", "cloudpickle", "joblib"):
-            (folder / "modules" / name).symlink_to(Path(find_spec(name).origin).parent)
+        for name in ("numpy", "cloudpickle", "joblib", *(GEVENT if pool == "gevent" else ())):
+            (folder / "modules" / name).symlink_to(next(iter(find_spec(name).submodule_search_locations)))
         workers.file = replace(workers.file, serializers=serializers)
         variables |= {"CLUSTERKIT_APP": "computeapp:app", "C_FORCE_ROOT": "1"}
-        workers.wait_until_ready(workers.launch(ENTRY, f"--concurrency={SLOTS}", **variables))
+        workers.wait_until_ready(
+            workers.launch(ENTRY, f"--concurrency={SLOTS}", f"--pool={pool}", **variables)
+        )
         yield workers
 
 
@@ -303,6 +313,55 @@ VALUES = [np.arange(6.0).reshape(2, 3).T, np.int64(3), np.float64(0.5), {1: "a",
 def test_values_arrive_as_they_were_sent(executor: ClusterExecutor) -> None:
     assert repr(list(executor.map(computeapp.echo, VALUES, timeout=WAIT_TIMEOUT))) == repr(VALUES)
     assert repr(executor.submit(computeapp.echo, value=VALUES).result(WAIT_TIMEOUT)) == repr(VALUES)
+
+
+def compare_programs(executor: ClusterExecutor, *, pickle: bool) -> None:
+    with (
+        executor,
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as reference,
+        mock.patch.object(executor._work, "measured", wraps=executor._work.measured) as measured,
+    ):
+        for seed in SEEDS:
+            executorprograms.compare(seed, reference, executor, pickle=pickle)
+    sizes = [call.args[1] for call in measured.call_args_list]
+    MEASUREMENTS.append(f"{len(SEEDS)} programs, {pickle=}: {sum(sizes)} calls in {len(sizes)} chunks")
+    assert max(sizes) > 1, "no calls have shared a chunk"
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("queue", ["default", "io"], ids=["json", "pickle"])
+def test_generated_programs_see_what_they_see_on_a_process_pool(
+    queue: str, app: Celery, trusted: Celery, workers: Workers, pickling: Workers
+) -> None:
+    compare_programs(
+        ClusterExecutor(app=trusted if queue == "io" else app, queue=queue), pickle=queue == "io"
+    )
+
+
+@pytest.mark.long
+def test_generated_programs_see_the_same_on_gevent(
+    cluster: LiveCluster, app: Celery, trusted: Celery, tmp_path: Path
+) -> None:
+    with node(cluster, "cpu", tmp_path, "pickle", pool="gevent"):
+        compare_programs(ClusterExecutor(app=app, queue="cpu"), pickle=False)
+        compare_programs(ClusterExecutor(app=trusted, queue="cpu"), pickle=True)
+
+
+@pytest.mark.gate
+def test_generated_programs_see_what_they_see_on_joblibs_own_backend(
+    trusted: Celery, pickling: Workers
+) -> None:
+    try:
+        for seed in SEEDS[::4]:
+            executorprograms.compare_joblib(seed, ClusterBackend(app=trusted, queue="io"))
+    finally:
+        loky.get_reusable_executor(reuse=True).shutdown()
+
+
+@pytest.mark.gate
+def test_each_allowed_difference_is_documented() -> None:
+    section = (ROOT / "docs/reference/differences.md").read_text().partition("## The executor")[2]
+    assert [row for row in executorprograms.DIFFERENCES if f"\n| {row} |" not in section] == []
 
 
 @pytest.mark.gate

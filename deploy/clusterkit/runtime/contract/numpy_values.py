@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ast
 import binascii
+import copy
 import functools
 import importlib
 import math
@@ -72,6 +73,8 @@ def decode(fields: Any) -> Any:
         data = bytearray(data if isinstance(data, memoryview) else binascii.a2b_base64(data))
         if math.prod(map(int, shape or ())) * dtype.itemsize != len(data):
             raise ValueError(f"{len(data)} bytes do not fit a NumPy array of {dtype} with the shape {shape}")
+        if dtype.names:  # the cached type would show one array's renamed fields in all others
+            dtype = copy.deepcopy(dtype)
         array = numpy.ndarray(shape or (), dtype, data, order=fields["order"])
     except (TypeError, KeyError, SyntaxError) as error:
         raise ValueError(f"a NumPy value is malformed: {error!r}") from error

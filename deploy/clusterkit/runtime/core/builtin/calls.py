@@ -3,11 +3,16 @@
 Any producer could name any function in a message, so remote calls are opt-in. Workers call only the public
 top-level functions of the modules listed in the app's `clusterkit_callables` setting. The exception
 is a cluster whose inventory allows pickle, where any producer can run any code anyway.
+
+The calls of a message have no mutable object in common: each gets its own decoded arguments and function, and
+its result or exception is encoded before the next call starts. Only immutable values are exempt. Read-only
+arrays would save a copy, but would fail a function that works on `ProcessPoolExecutor`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import hashlib
 import importlib
@@ -30,16 +35,24 @@ from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
 from clusterkit.runtime.core.builtin import attachments, call_values
 from clusterkit.runtime.core.builtin.attachments import Encoded
-from clusterkit.runtime.core.builtin.call_values import EXACT, PICKLED, PLAIN, Encoding
+from clusterkit.runtime.core.builtin.call_values import (
+    EXACT,
+    PICKLED,
+    PLAIN,
+    SCALARS,
+    WITHOUT_REFERENCES,
+    Encoding,
+    Whole,
+)
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from celery import Celery
 
@@ -85,7 +98,7 @@ def reference(function: Callable[..., Any] | str) -> str:
                 f"{function!r} is not a function's name, such as 'package.module:function'"
             )
         return function
-    function = _plain(function)
+    is_task, function = _plain(function) is not function, _plain(function)
     module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
     if not module or not name:
         raise NotCallableError(f"{function!r} has no importable name; pass a top-level function")
@@ -101,6 +114,12 @@ def reference(function: Callable[..., Any] | str) -> str:
         )
     if inspect.ismethod(function) and not isinstance(function.__self__, type):
         raise NotCallableError(f"{module}:{name} is the method of an object; pass a top-level function")
+    named = getattr(sys.modules.get(module), name, function)
+    if not is_task and function is not named and function is not _plain(named):
+        raise NotCallableError(
+            f"workers would call another function, because {module}:{name} is not the one that was passed",
+            next_step="if it is a wrapper, apply its decorator where the function is defined",
+        )
     return f"{module}:{name}"
 
 
@@ -270,6 +289,7 @@ def register(app: Celery) -> None:
                 common=common,
                 attached=attached,
                 encoding=encoding,
+                references=bool(request.get(CALL_REFERENCES)),
             )
         outcome["by"] = f"{request.hostname}/{os.getpid()}"
         _publish(backend, request, _encoded(outcome), channel)
@@ -315,74 +335,98 @@ def _run(  # noqa: PLR0913
     common: str = "",
     attached: bytes | str = b"",
     encoding: object = None,
+    references: bool = False,
 ) -> dict[str, Any]:
     """Run the calls, and return their outcome. Its `values` are encoded."""
     try:
         codec = call_values.of_message(app, encoding)
         reader = attachments.Reader(attached)
-        target = _target(app, function, call_values.parse(common, reader) if common else [[], {}], codec)
+        target = _Target(app, function, codec, common or "[[], {}]", reader)
         # Decoded here, so that the worker's main process only has to read a string.
-        items = codec.restore(call_values.parse(calls, reader) if isinstance(calls, str) else calls)
+        items = codec.restore_apart(call_values.parse(calls, reader) if isinstance(calls, str) else calls)
     except Exception as error:  # noqa: BLE001 - importing may raise anything
         if isinstance(error, ModuleNotFoundError):
             error.args = (f"{error} on the worker; add it to the deployed app or its dependencies",)
         return _without_run(error)
+    if codec is EXACT and not references:
+        codec = WITHOUT_REFERENCES
     started = time.perf_counter()
-    values, errors = _call_all(_each_flat if flat else _each, target, items, stop=stop)
-    encoded = _encoded_values(values, errors, codec)
+    values, errors = _call_all(target, items, codec, flat=flat, stop=stop)
     return {
-        "values": encoded,
-        "errors": {number: _description(error, codec) for number, error in errors.items()},
-        # With the encoding, so that calls with large results get small chunks.
+        "values": _encoded_values(values, errors, codec),
+        "errors": errors,
+        # With the copies and the encoding, so that calls with large values get small chunks.
         "seconds": time.perf_counter() - started,
         "source": _deployed_digest(function.partition(":")[0]),
     }
 
 
-def _target(app: Celery, function: str, common: list[Any], codec: Encoding) -> Callable[..., Any]:
-    """Return the function to call, with the arguments that all calls have."""
-    if codec is PICKLED:
-        arguments, keywords, *sent = codec.restore(common)
-        target = _without_policies(function, *sent) if sent else resolve(app, function)
-    else:
-        target = resolve(app, function)
-        arguments, keywords = common
-    return functools.partial(target, *arguments, **keywords) if arguments or keywords else target
+class _Target:
+    """The function of a message, with the arguments that all its calls have.
+
+    ``common`` is their JSON, and ``reader`` is at its attachments.
+    """
+
+    def __init__(
+        self, app: Celery, function: str, codec: Encoding, common: str, reader: attachments.Reader
+    ) -> None:
+        self._function, self._codec, self._common, self._reader = function, codec, common, copy.copy(reader)
+        decoded = self._decoded(reader)
+        self._named = None if codec is PICKLED and decoded[2:] else resolve(app, function)
+        self._unused: Callable[..., Any] | None = self.bound(decoded)
+        #: The callable for all calls, if nothing in it is mutable.
+        self.shared = self._unused if call_values.is_immutable(_members(decoded)) else None
+
+    def fresh(self) -> Callable[..., Any]:
+        """Return a callable whose objects no call has had."""
+        unused, self._unused = self._unused, None
+        return self.bound(self._decoded(copy.copy(self._reader))) if unused is None else unused
+
+    def bound(self, common: list[Any]) -> Callable[..., Any]:
+        """Return the function with the decoded arguments in ``common``."""
+        arguments, keywords, *sent = common
+        target = _without_policies(self._function, *sent) if self._named is None else self._named
+        return functools.partial(target, *arguments, **keywords) if arguments or keywords else target
+
+    def _decoded(self, reader: attachments.Reader) -> list[Any]:
+        return self._codec.restore(call_values.parse(self._common, reader))
+
+
+def _members(common: list[Any]) -> tuple[Any, ...]:
+    arguments, keywords, *sent = common
+    return (*arguments, *keywords.values(), *sent)
 
 
 def _call_all(
-    each: Callable[..., None], target: Callable[..., Any], items: list[Any], *, stop: bool
-) -> tuple[list[Any], dict[str, BaseException]]:
+    target: _Target, items: Iterable[Any], codec: Encoding, *, flat: bool, stop: bool
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return each call's value, a scalar or `Encoded`, and the errors by the number of their call."""
     values: list[Any] = []
-    errors: dict[str, BaseException] = {}
-    rest = iter(items)
-    while len(values) < len(items):
+    errors: dict[str, Any] = {}
+    shared = target.shared
+    for item in items:
         try:
-            each(target, rest, values)
+            if type(item) is Whole:
+                function, arguments = target.bound(item.common), item.call
+            else:
+                function, arguments = target.fresh() if shared is None else shared, item
+            if flat:
+                value = function(arguments)
+            elif type(arguments) is dict:
+                value = function(*arguments["a"], **arguments["k"])
+            else:
+                value = function(*arguments)
+            values.append(value if type(value) in SCALARS else _encoded_value(value, codec))
         except (SoftTimeLimitExceeded, WorkerShutdown, WorkerTerminate):
             raise
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code == TERMINATED:
                 raise  # the worker lost its connection; the broker redelivers the message
-            errors[str(len(values))] = error
+            errors[str(len(values))] = _description(error, codec)
             values.append(None)
             if stop:
                 break
     return values, errors
-
-
-# Plain loops: `map` and `extend` would treat a function's StopIteration as the end of the items.
-def _each(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
-    for arguments in items:
-        if type(arguments) is dict:
-            values.append(target(*arguments["a"], **arguments["k"]))
-        else:
-            values.append(target(*arguments))
-
-
-def _each_flat(target: Callable[..., Any], items: Iterator[Any], values: list[Any]) -> None:
-    for argument in items:
-        values.append(target(argument))  # noqa: PERF401
 
 
 def _without_run(error: Exception) -> dict[str, Any]:
@@ -393,7 +437,7 @@ def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
     kind = type(error)
     try:
         # Parsed without decoding, because the outcome is encoded as a whole.
-        arguments = json.loads((PLAIN if codec is PLAIN else EXACT).dumps(list(error.args)))
+        arguments = json.loads((WITHOUT_REFERENCES if codec is PICKLED else codec).dumps(list(error.args)))
     except (TypeError, ValueError, RecursionError):
         arguments = [str(error)]
     text = "".join(traceback.format_exception(error)) if error.__traceback__ else ""
@@ -417,24 +461,35 @@ def _encoded(outcome: dict[str, Any]) -> Encoded:
     return Encoded(f'{others[:-1]}, "values": {text}}}', attached)
 
 
-def _encoded_values(values: list[Any], errors: dict[str, BaseException], codec: Encoding) -> Encoded:
-    """Return the return `values` as JSON. Add an error for each that is too large or not serializable."""
-    with contextlib.suppress(Exception):  # a value's own code may raise anything
-        if (encoded := codec.encode(values)).size <= MAX_MESSAGE_SIZE:
+def _encoded_value(value: Any, codec: Encoding) -> Encoded:
+    """Return a call's return ``value`` as a JSON list of one, or raise the call's error."""
+    try:
+        encoded = codec.encode([value])
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception as error:  # noqa: BLE001 - a value's own code may raise anything
+        advice = "" if codec is PICKLED else f". Return {_SENDABLE}"
+        raise TypeError(
+            f"the function returned a value that is not {codec.requirement}: {error}{advice}"
+        ) from None
+    if encoded.size > MAX_MESSAGE_SIZE:
+        problem = f"the result has {encoded.size:,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
+        raise ResultTooLargeError(f"{problem}: {_TOO_LARGE_ADVICE.format('return')}")
+    return encoded
+
+
+def _encoded_values(values: list[Any], errors: dict[str, Any], codec: Encoding) -> Encoded:
+    """Return the `values` of `_call_all` as one JSON list. Add an error for each scalar that is too large."""
+    with contextlib.suppress(ValueError):  # an int has too many digits
+        if Encoded not in map(type, values) and (encoded := codec.encode(values)).size <= MAX_MESSAGE_SIZE:
             return encoded
     lists = []
     for number, value in enumerate(values):
         try:
-            encoded = codec.encode([value])
-        except Exception as error:  # noqa: BLE001 - as above
-            problem = f"the function returned a value that is not {codec.requirement}: {error}"
-            advice = "" if codec is PICKLED else f". Return {_SENDABLE}"
-            errors[str(number)], encoded = TypeError(problem + advice), codec.encode([None])
-        if encoded.size > MAX_MESSAGE_SIZE:
-            problem = f"the result has {encoded.size:,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
-            errors[str(number)] = ResultTooLargeError(f"{problem}: {_TOO_LARGE_ADVICE.format('return')}")
-            encoded = codec.encode([None])
-        lists.append(encoded)
+            lists.append(value if type(value) is Encoded else _encoded_value(value, codec))
+        except (TypeError, ResultTooLargeError) as error:
+            errors[str(number)] = _description(error, codec)
+            lists.append(codec.encode([None]))
     return attachments.joined(lists)
 
 
@@ -443,12 +498,35 @@ def _refusal(codec: Encoding, error: Exception) -> BadInputError:
     return BadInputError(f"the arguments are not {codec.requirement}: {error}", next_step=advice)
 
 
-def to_json(items: list[Any], codec: Encoding = EXACT) -> Encoded:
+def to_json(items: list[Any], codec: Encoding = EXACT, *, together: bool = False) -> Encoded:
     """Return `items` as a JSON list, or raise `BadInputError` if one is not serializable."""
     try:
-        return codec.encode(items)
+        return codec.encode(items, together=together)
     except Exception as error:  # a value's own code may raise anything
         raise _refusal(codec, error) from error
+
+
+def beside(common: list[Any], items: Iterable[Any], codec: Encoding, *, flat: bool = False) -> Iterator[Any]:
+    """Return the calls `items` as they are sent beside `common`: as a `Whole`, if they have an object of it.
+
+    The iterator raises `BadInputError` if an item is not serializable.
+    """
+    members = _members(common)
+    if call_values.is_immutable(members):
+        return iter(items)
+    common_parts = functools.cache(lambda: codec.mutable_parts(members))
+
+    def as_sent(item: Any) -> Any:
+        try:
+            if call_values.is_immutable(item if flat or type(item) is dict else tuple(item)):
+                return item
+            return (
+                item if common_parts().keys().isdisjoint(codec.mutable_parts(item)) else Whole(common, item)
+            )
+        except Exception as error:  # as above
+            raise _refusal(codec, error) from error
+
+    return map(as_sent, items)
 
 
 def check_json(items: list[Any], codec: Encoding = EXACT) -> None:

@@ -30,7 +30,7 @@ from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_SCOPE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
 from clusterkit.runtime.core.builtin import attachments, call_values, calls
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
@@ -282,7 +282,7 @@ class Dispatcher:
         if key not in self._makers:
             if len(self._makers) >= _BATCH:
                 self._makers.clear()
-            headers = {CALL_ENCODING: self.encoding.name, CALL_SCOPE: scope}
+            headers = {CALL_ENCODING: self.encoding.name, CALL_REFERENCES: True, CALL_SCOPE: scope}
             options = {
                 **self._options,
                 "shadow": function,

@@ -103,6 +103,12 @@ def test_scalars_keep_their_type(scalar: Any) -> None:
     assert repr(sent({"x": scalar})) == repr({"x": scalar})
 
 
+def test_renaming_the_fields_of_a_received_array_changes_no_other() -> None:
+    array = np.zeros(1, [("x", "i4")])
+    sent(array).dtype.names = ("y",)
+    assert sent(array).dtype.names == ("x",)
+
+
 def test_each_of_several_arrays_keeps_its_place() -> None:
     value = [{"b": np.arange(2), "a": (np.ones(1), b"x")}, {np.int8(1): np.int8(2)}, np.zeros(0)]
     assert repr(sent(value)) == repr(value)
@@ -196,6 +202,15 @@ def test_the_apps_own_form_of_an_array_wins(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_script_prints_every_item_of_an_array() -> None:
     text = json.dumps([np.arange(2_000), np.longdouble(0.5)], default=script._printable)
     assert json.loads(text) == [list(range(2_000)), "0.5"]
+
+
+def test_calls_with_one_large_argument_send_it_rarely_and_each_get_a_copy() -> None:
+    large = bytearray(10_000)
+    encoded = PICKLED.encode([[large, number] for number in range(300)])
+    assert encoded.size < 5 * len(large)
+    received = list(PICKLED.restore_apart(call_values.parse(encoded.text)))
+    assert received == [[large, number] for number in range(300)]
+    assert len({id(argument) for argument, _ in received}) == 300
 
 
 def test_only_bytecode_needs_the_same_python(monkeypatch: pytest.MonkeyPatch) -> None:

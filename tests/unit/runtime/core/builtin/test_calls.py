@@ -53,6 +53,11 @@ def test_refuses_a_function_that_workers_cannot_import(function: Any) -> None:
         calls.reference(function)
 
 
+def test_refuses_a_wrapper_that_has_the_name_of_another_function() -> None:
+    with pytest.raises(NotCallableError, match="would call another function"):
+        calls.reference(functools.wraps(module_level)(lambda: 1))
+
+
 def test_a_function_inside_a_function_is_refused() -> None:
     def inner() -> None: ...
 
@@ -135,6 +140,22 @@ def test_an_oversized_value_fails_only_its_own_call() -> None:
     published = run(app, "builtins:format", [["", str(MAX_MESSAGE_SIZE)], ["small"]], stop=False)
     assert published["values"] == [None, "small"]
     assert published["errors"]["0"]["exc_type"] == "ResultTooLargeError"
+
+
+def test_a_number_with_too_many_digits_fails_only_its_own_call() -> None:
+    app = configure(Celery("unit", set_as_current=False))
+    app.conf.clusterkit_callables = ["builtins"]
+    outcome = run(app, "builtins:pow", [[2, 3], [10, 5_000]], stop=False)
+    assert (outcome["values"], list(outcome["errors"])) == ([8, None], ["1"])
+
+
+def test_a_result_has_references_only_for_a_sender_that_decodes_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "resolve", lambda *_: lambda: [[1]] * 2)
+    app = Celery("unit", set_as_current=False)
+    assert run(app, "m:f", "[[]]", stop=False, encoding="exact")["values"] == [[[1], [1]]]
+    outcome = calls._run(app, "m:f", "[[]]", stop=False, encoding="exact", references=True)
+    [[first, second]] = call_values.parse(outcome["values"].text)
+    assert first is second
 
 
 def test_map_stops_at_the_first_failed_call() -> None:
