@@ -59,6 +59,12 @@ for name in ("pay", "refund"):
 app.task(work, name="own attribute", bind=True, debounce=3_600)
 
 
+@app.task(name="tenant", bind=True, clusterkit_unique_key="{key}")  # type: ignore[untyped-decorator]
+def tenant(task: Any, key: str, action: str = "") -> list[Any]:
+    """Return the header `tenant`, and the start of the run."""
+    return [task.request.get("tenant"), work(task, key, action=action)]
+
+
 @app.task(name="echo")  # type: ignore[untyped-decorator]
 def echo(value: Any) -> Any:
     return value

@@ -296,6 +296,19 @@ def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: K
 
 
 @pytest.mark.gate
+def test_a_unique_call_shares_a_run_only_with_calls_that_have_its_headers(workers: KeyWorkers) -> None:
+    calls = list(itertools.product(["", "retry"], ["acme", "globex", None], range(4)))
+    sent = []
+    for action, tenant, _ in calls:
+        headers = {"X-Request-ID": uuid.uuid4().hex} | ({"tenant": tenant} if tenant else {})
+        sent.append(workers.send("tenant", f"digest {action}", action, headers=headers))
+    workers.start()
+    results = [result.get(timeout=WAIT_TIMEOUT) for result in sent]
+    assert [tenant for tenant, _ in results] == [tenant for _, tenant, _ in calls]
+    assert len(workers.runs("digest ")) < len(calls) / 2, "request IDs do not keep calls apart"
+
+
+@pytest.mark.gate
 def test_only_starts_count_towards_a_rate_limit_which_a_key_divides_or_shares(workers: KeyWorkers) -> None:
     """Each limit allows one start per hour."""
     unique = workers.send("rare", "rare")

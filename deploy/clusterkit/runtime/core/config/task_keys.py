@@ -25,6 +25,7 @@ from uuid import UUID
 from celery.utils.time import rate
 from kombu.utils import json
 
+from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
 
@@ -48,6 +49,7 @@ _MAX_WAIT_FACTOR: Final = 10
 _LONGEST: Final = 30 * 86_400
 #: A placeholder without its format: an argument's name, then any attributes and items.
 _FIELD: Final = re.compile(r"(\w+)((?:\.\w+|\[[^\]]+\])*)")
+_BY_NAME: Final = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.VAR_KEYWORD)
 #: One value of each type with data attributes that kombu's JSON decoder returns.
 _JSON_VALUES: Final = (0, 0.0, datetime.min, Decimal(), UUID(int=0))  # noqa: DTZ901
 
@@ -64,6 +66,8 @@ class Rules:
     """
 
     signature: inspect.Signature
+    is_wrapped: bool
+    """Whether a decorator or a base class can change the arguments before they reach ``signature``."""
     concurrency_limit: int | None
     concurrency_key: str | None
     unique_key: str | None
@@ -91,28 +95,67 @@ class Rules:
         debounce = self.debounce or 0
         return debounce, self.debounce_max_wait or _MAX_WAIT_FACTOR * debounce
 
-    def key(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    def key(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return ``template`` filled with a call's arguments, including their defaults.
 
-        If ``template`` is None, return all arguments in serialized form.
-
         Raises:
-            TaskKeyError: the task does not take these arguments, or ``template`` names a missing value.
+            TaskKeyError: the task does not take these arguments, it is unknown which parameters get them, or
+                ``template`` names a missing value.
         """
+        return "".join(self._filled(template, args, kwargs))
+
+    def identity(self, args: Sequence[Any], kwargs: Mapping[str, Any], context: Mapping[str, Any]) -> str:
+        """Return a text that is equal for the calls of a unique task that may share a run.
+
+        ``context`` comes from `call_identity.of_message`. Raises the same error as `key`.
+        """
+        # The parts stay apart, or "{a}{b}" would be equal for (1, 23) and (12, 3).
+        parts = self._filled(self.unique_key, args, kwargs)
+        # Optional parameters hide whether a wrapper adds or removes an argument, so any may be the key's.
+        is_ambiguous = self._may_be_shifted(self.unique_key, kwargs) and not all(
+            map(_is_required, self._positional)
+        )
+        return serialized([parts, args if is_ambiguous else [], context])
+
+    def _filled(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the parts of the filled ``template``. If that is None, serialize all arguments."""
         if template is not None and "{" not in template:
-            return template
+            return [template]
         try:
             call = self.signature.bind_partial(*args, **kwargs)  # a decorator may supply the others
             call.apply_defaults()
             if template is None:
-                return _serialized(call.arguments)
-            return _KeyFormatter().vformat(template, (), {**call.arguments, **call.kwargs})
+                return [serialized(call.arguments)]
+            missing = [each.name for each in self._positional if each.name not in call.arguments]
+            if not (args and missing and self._may_be_shifted(template, kwargs)):
+                return list(_KeyFormatter().parts(template, {**call.arguments, **call.kwargs}))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             problem = f"{type(error).__name__}: {error}"
-            raise TaskKeyError(
-                f"cannot fill in the task's key {template!r} from the arguments of this call: {problem}."
-                " Check that the call and the key's placeholders match the task's parameters"
-            ) from None
+            advice = "Check that the call and the key's placeholders match the task's parameters"
+        else:
+            problem = (
+                f"it has no value for {missing[0]!r}, so it is unknown which parameters get its positional"
+                " arguments"
+            )
+            advice = "Pass the key's arguments as keywords"
+        raise TaskKeyError(
+            f"cannot fill in the task's key {template!r} from the arguments of this call: {problem}. {advice}"
+        )
+
+    @property
+    def _positional(self) -> list[inspect.Parameter]:
+        return [each for each in self.signature.parameters.values() if each.kind not in _BY_NAME]
+
+    def _may_be_shifted(self, template: str | None, kwargs: Mapping[str, Any]) -> bool:
+        """Return whether the key needs an argument that a wrapper may pass on in another position."""
+        if not self.is_wrapped or template is None:
+            return self.is_wrapped
+        names = {re.split(r"[.\[]", field)[0] for field, _ in _fields(template)}
+        return any(each.name in names and each.name not in kwargs for each in self._positional)
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    return parameter.default is parameter.empty and parameter.kind is not parameter.VAR_POSITIONAL
 
 
 def digest(key: str) -> str:
@@ -123,16 +166,23 @@ def digest(key: str) -> str:
 class _KeyFormatter(Formatter):
     """Formats like `str.format`, except for values whose text can differ although they are equal."""
 
+    def parts(self, template: str, arguments: Mapping[str, Any]) -> Iterable[str]:
+        for text, field, format_spec, conversion in self.parse(template):
+            yield text
+            if field is not None:
+                value = self.convert_field(self.get_field(field, (), arguments)[0], conversion)
+                yield format(value, self.vformat(format_spec or "", (), arguments))
+
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, str]:
         value, argument = super().get_field(field_name, args, kwargs)
         kind: Any = type(value)
         shows_address = kind.__repr__ is object.__repr__ and kind.__str__ is object.__str__
         is_collection = isinstance(value, dict | list | tuple | set | frozenset)
-        return _serialized(value) if shows_address or is_collection else value, argument
+        return serialized(value) if shows_address or is_collection else value, argument
 
 
-def _serialized(value: Any) -> str:
-    # Not `repr`, which can be equal for different objects.
+def serialized(value: Any) -> str:
+    """Return a text that is equal for equal values. `repr` can also be equal for different ones."""
     value = _ordered(value)
     try:
         return str(json.dumps(value))
@@ -144,7 +194,7 @@ def _ordered(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _ordered(value[key]) for key in sorted(value, key=repr)}
     if isinstance(value, set | frozenset):
-        return sorted(map(_ordered, value), key=_serialized)
+        return sorted(map(_ordered, value), key=serialized)
     return [*map(_ordered, value)] if isinstance(value, list | tuple) else value
 
 
@@ -155,7 +205,9 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
         BadInputError: an option is invalid or misspelled. The error names every such task.
     """
     by_task = {
-        name: Rules(inspect.signature(task.run), *(_option(task, option) for option in OPTIONS))
+        name: Rules(
+            inspect.signature(task.run), _is_wrapped(task), *(_option(task, option) for option in OPTIONS)
+        )
         for name, task in sorted(tasks.items())
         if any(_option(task, option) is not None for option in OPTIONS)
     }
@@ -177,6 +229,10 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
             )
     _refuse(problems)
     return by_task
+
+
+def _is_wrapped(task: Any) -> bool:
+    return parameters.of_task(task)[1] or hasattr(getattr(task, "__wrapped__", None), "__wrapped__")
 
 
 def _refuse(problems: Iterable[str]) -> None:

@@ -25,10 +25,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.core.config.task_keys import digest
+from clusterkit.runtime.core.store import call_identity
 from clusterkit.runtime.util.watchdog import watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection
 
     from clusterkit.runtime.core.config.task_keys import Rules
 
@@ -195,11 +196,13 @@ class Lease:
         return cls(f"{LEASES}{task}:{option}:{digest(key)}", limit, waits=waits)
 
 
-def wanted(task: str, rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Lease]:
-    """Return the leases that a call of ``task`` needs, in the order in which it must acquire them."""
+def wanted(rules: Rules, request: Any) -> list[Lease]:
+    """Return the leases that a worker's ``request`` needs, in the order in which it must acquire them."""
+    task, args, kwargs = request.type, request.args, request.kwargs
     found = []
     if rules.is_unique:
-        found.append(Lease.of(task, "unique", rules.key(rules.unique_key, args, kwargs), 1, rules.waits))
+        context = call_identity.of_message(request.message.headers, request.message.properties)
+        found.append(Lease.of(task, "unique", rules.identity(args, kwargs, context), 1, rules.waits))
     if rules.concurrency_limit:
         key = rules.key(rules.concurrency_key or "", args, kwargs)
         found.append(Lease.of(task, "limit", key, rules.concurrency_limit))

@@ -106,7 +106,7 @@ class Keys(Policy):
             if run := self._runs.get(request):  # it has kept its leases while it was held
                 self._runs[request] = _Run(run.leases)
                 return None
-            wanted = leases.wanted(request.type, rules, request.args, request.kwargs)
+            wanted = leases.wanted(rules, request)
             since, wait, result = self._acquire(request, wanted)
         if since is not None:
             headers[SINCE] = since  # for a copy of the message, whichever policy republishes it

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
 
 from clusterkit.runtime.core.config.task_keys import Rules, TaskKeyError, rules_of
 from clusterkit.runtime.errors import BadInputError
@@ -23,6 +23,12 @@ def rules(function: Any = export, **options: Any) -> dict[str, Rules]:
     options = {f"clusterkit_{option}": value for option, value in options.items()}
     app.task(function, name="export", bind=True, shared=False, autoretry_for=(OSError,), **options)
     return rules_of({"export": app.tasks["export"]})
+
+
+def identity(function: Any = export, **options: Any) -> Any:
+    """Return a function that takes the arguments of a call without headers, and returns its unique key."""
+    found = rules(function, **options)["export"]
+    return lambda *args, **kwargs: found.identity(args, kwargs, {})
 
 
 def test_a_task_without_options_has_no_rules() -> None:
@@ -106,8 +112,8 @@ class Plain:
     ],
 )
 def test_equal_arguments_give_the_same_key(template: str | None, value: Any, equal: Any, other: Any) -> None:
-    key = rules(debounce=1)["export"].key
-    assert key(template, [value], {}) == key(template, [equal], {}) != key(template, [other], {})
+    key = identity(unique_key=template, debounce=1)
+    assert key(value) == key(equal) != key(other)
 
 
 def test_refuses_different_rates_for_one_shared_quota() -> None:
@@ -151,8 +157,14 @@ def test_arguments_that_do_not_fit_the_key_are_an_error(args: list[Any]) -> None
 
 
 def test_debounce_without_a_key_compares_all_arguments() -> None:
-    key = rules(debounce=1)["export"].key
-    assert key(None, [7], {}) == key(None, [], {"tenant": 7, "kind": "csv"}) != key(None, [7, "pdf"], {})
+    key = identity(debounce=1)
+    assert key(7) == key(tenant=7, kind="csv") != key(7, "pdf")
+
+
+def test_a_unique_key_keeps_its_arguments_apart() -> None:
+    key = identity(unique_key="{tenant}:{kind}")
+    assert key("a:b", "c") != key("a", "b:c")
+    assert key(7) == key("7")
 
 
 def test_a_decorator_may_supply_an_argument() -> None:
@@ -164,6 +176,58 @@ def test_a_decorator_may_supply_an_argument() -> None:
     assert (key("", [], {"kind": "pdf"}), key("{kind}", [], {"kind": "pdf"})) == ("", "pdf")
 
 
+def with_database(function: Any) -> Any:
+    @functools.wraps(function)
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return function(self, "database", *args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("kind", ["decorator", "base class"])
+def test_refuses_a_call_whose_positional_arguments_a_wrapper_may_shift(kind: str) -> None:
+    def report(self: Any, database: Any, tenant: Any, name: str) -> None:
+        pass
+
+    class Base(Task):
+        def __call__(self, *args: Any, **kwargs: Any) -> Any:
+            return self.run("database", *args, **kwargs)
+
+    function, base = (with_database(report), Task) if kind == "decorator" else (report, Base)
+    app = Celery("unit", set_as_current=False)
+    task = app.task(
+        function, base=base, bind=True, shared=False, lazy=False, clusterkit_unique_key="{tenant}"
+    )
+    found = rules_of({"report": task})["report"]
+    with pytest.raises(TaskKeyError, match=r"no value for 'name'.*as keywords"):
+        found.identity(["acme", "sales"], {}, {})
+    with pytest.raises(TaskKeyError, match="no value for 'name'"):
+        found.key("{tenant}", ["acme", "sales"], {})  # as for a concurrency limit or a rate limit
+    assert found.key("{tenant}", [], {"tenant": "acme", "name": "sales"}) == "acme"
+    assert found.key("{name}", ["acme"], {"name": "sales"}) == "sales"
+
+
+def test_calls_share_no_run_if_an_optional_parameter_can_hide_a_shift() -> None:
+    def report(self: Any, database: Any, tenant: Any, name: str = "all") -> None:
+        pass
+
+    key = identity(with_database(report), unique_key="{tenant}")
+    assert key("acme", "sales") == key("acme", "sales") != key("globex", "sales")
+    assert key(tenant="acme", name="sales") == key(tenant="acme", name="costs")
+
+
+def test_other_arguments_do_not_count_if_a_wrapper_cannot_have_shifted_them() -> None:
+    def report(self: Any, tenant: Any, name: str, *, database: Any, pages: int = 1) -> None:
+        pass
+
+    @functools.wraps(report)
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
+        report(self, *args, database="database", **kwargs)
+
+    for key in (identity(wrapper, unique_key="{tenant}"), identity(unique_key="{tenant}")):
+        assert key("acme", "sales") == key("acme", "costs") != key("globex", "sales")
+
+
 @dataclass
 class Tenant:
     """An argument whose `repr` hides its value."""
@@ -172,9 +236,9 @@ class Tenant:
 
 
 def test_debounce_compares_the_values_of_arguments() -> None:
-    key = rules(debounce=1)["export"].key
-    assert key(None, [{"a": 1, "b": 2}], {}) == key(None, [{"b": 2, "a": 1}], {})
-    assert key(None, [Tenant(1)], {}) == key(None, [Tenant(1)], {}) != key(None, [Tenant(2)], {})
+    key = identity(debounce=1)
+    assert key({"a": 1, "b": 2}) == key({"b": 2, "a": 1})
+    assert key(Tenant(1)) == key(Tenant(1)) != key(Tenant(2))
 
 
 @pytest.mark.parametrize("rate_limit", ["10/min", "ten"])
