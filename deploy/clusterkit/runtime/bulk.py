@@ -29,7 +29,7 @@ from celery.result import EagerResult, assert_will_not_block  # type: ignore[att
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import job_records
-from clusterkit.runtime.core.publish import jobs
+from clusterkit.runtime.core.publish import job_context, jobs
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.core.publish.producer import AMQP
@@ -113,7 +113,7 @@ class Submission:
         self.confirmed = 0
         """The number of tasks that a majority of the queue's replicas has written to disk."""
         self.resumed = 0
-        """How many of the confirmed tasks an earlier run of the job has sent."""
+        """How many of the confirmed tasks another run of the job has sent."""
         self.refused = 0
         """The number of tasks that the broker refused."""
         self.unknown: tuple[int, ...] = ()
@@ -211,11 +211,23 @@ class SubmissionRefusedError(RefusedError):
 
 
 class _Counter:
-    def __init__(self, submission: Submission, on_refused: Callable[[Refused], None] | None) -> None:
+    def __init__(
+        self,
+        submission: Submission,
+        on_refused: Callable[[Refused], None] | None,
+        on_progress: Callable[[int, int], None] | None,
+    ) -> None:
         self._submission = submission
-        self._on_refused = on_refused
+        self._on_refused, self._on_progress = on_refused, on_progress
+        self._report_at = time.monotonic() + PROGRESS_INTERVAL
         self.first: Refused | None = None
         self.progress: jobs.Progress | None = None
+
+    def report(self, *, is_last: bool = False) -> None:
+        submission = self._submission
+        if self._on_progress and (is_last or (submission.sent and time.monotonic() >= self._report_at)):
+            self._on_progress(submission.confirmed, submission.sent)
+            self._report_at = time.monotonic() + PROGRESS_INTERVAL
 
     def confirmed(self, message: Message) -> None:
         self._submission.confirmed += 1
@@ -266,8 +278,9 @@ def submit_many(  # noqa: PLR0913
         iterable: The items, consumed lazily. A tuple is unpacked as positional arguments. `arguments(...)`
             can also hold keyword arguments. Any other item becomes the task's only argument.
         job: A name that is unique in the cluster: up to 100 ASCII letters, digits and `_.:-`. A later call
-            with the same name, task and items sends only what was not confirmed, and returns the same task
-            ids. All items are read into memory and checked before the first is sent.
+            with the same name, task, items, queue, headers and links sends only what was not confirmed, and
+            returns the same task ids. If another process is sending the job, the call waits for it. All
+            items are read into memory and checked before the first is sent.
         restart: Whether to replace an earlier job of this name, and send all items with new ids. The earlier
             tasks are not revoked.
         app: The app to send with. Default: the task's app, or the current app.
@@ -283,7 +296,7 @@ def submit_many(  # noqa: PLR0913
         SubmissionRefusedError: A task was refused and `on_refused` is not set. No message is unconfirmed.
         BadInputError: An option or an item is invalid. An invalid item can also cause `TypeError` or kombu's
             `EncodeError`. The items before the invalid item were sent, unless `job` is set.
-        JobRefusedError: The name belongs to a job with another task or other items.
+        JobRefusedError: The name belongs to a job with another task, or other items or options.
         ResultsExpiredError: The job's results may have expired.
         ClusterUnreachableError: The result store, which has the job's record, did not answer.
         NotAllowedError: This producer may not send to the queue, or uses `job` without `results: true`.
@@ -302,24 +315,23 @@ def submit_many(  # noqa: PLR0913
     if _is_development(app):
         send = partial(app.send_task, task) if isinstance(task, str) else task.apply_async
         return _send_each(partial(send, **options), map(split, iterable), submission, on_progress)
-    counter = _Counter(submission, on_refused)
-    if job is not None:
+    counter = _Counter(submission, on_refused, on_progress)
+    if job is None:
+        maker, first = Maker(app, task, options), None
+    else:
         # A generator may change an item after yielding it.
         items = iterable if isinstance(iterable, (list, tuple, range)) else list(map(copy.deepcopy, iterable))
         name = task if isinstance(task, str) else task.name
         digest = jobs.digest(app, task, options, map(split, items))
         wanted = job_records.Job(job, name, "", len(items), digest, time.time())
-        counter.progress = submission.begin(app, wanted, restart=restart)
+        call = split(items[0]) if items else None
+        counter.progress, maker, first = _begin(app, task, options, wanted, call, submission, restart=restart)
         iterable = items
     seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
     try:
-        # The start of the job identifies an item's call, however many runs of the script send it.
-        maker = Maker(app, task, options, counter.progress.job.started if counter.progress else None)
-        _send(maker, pipeline, map(split, iterable), submission, counter, on_progress)
+        _send(maker, first, pipeline, map(split, iterable), submission, counter)
     except BaseException as error:
-        if counter.progress:
-            counter.progress.try_saving()
         submission.unknown = tuple(sorted(message.number for message in pipeline.unconfirmed))
         if not isinstance(error, PublishTimeoutError):
             _attach(submission, error)
@@ -332,6 +344,8 @@ def submit_many(  # noqa: PLR0913
         raise timed_out from error
     finally:
         pipeline.close()
+        if counter.progress:
+            counter.progress.close()
     if counter.first:
         refusal = SubmissionRefusedError(
             f"task {counter.first.number} (id {counter.first.id}) was refused: {counter.first.reason};"
@@ -341,6 +355,30 @@ def submit_many(  # noqa: PLR0913
         refusal.submission, refusal.first = submission, counter.first
         raise refusal
     return submission
+
+
+def _begin(  # noqa: PLR0913, PLR0917
+    app: Celery,
+    task: celery.Task | str,
+    options: dict[str, Any],
+    wanted: job_records.Job,
+    call: Call | None,
+    submission: Submission,
+    *,
+    restart: bool,
+) -> tuple[jobs.Progress, Maker, Message | None]:
+    """Start or resume a job whose first item is ``call``. For a new job, also return that item's message."""
+    # The start of the job identifies an item's call, however many runs of the script send it.
+    maker, first = Maker(app, task, options, wanted.started), None
+    if call is not None:
+        if restart or not jobs.exists(app, wanted.name):
+            first = maker.message(0, submission.id(0), *call)
+        message = first or job_context.unsent(app, task, options, call)
+        wanted = replace(wanted, context=job_context.of(message, options, call, wanted.started))
+    progress = submission.begin(app, wanted, restart=restart)
+    if first and first.id == submission.id(0):
+        return progress, maker, first
+    return progress, Maker(app, task, options, progress.job.started), None
 
 
 def _check(job: str | None, options: dict[str, Any], window: int, *, restart: bool) -> None:
@@ -404,20 +442,24 @@ def _send_each(
 
 def _send(  # noqa: PLR0913, PLR0917
     maker: Maker,
+    first: Message | None,
     pipeline: Pipeline,
     calls: Iterable[Call],
     submission: Submission,
     counter: _Counter,
-    on_progress: Callable[[int, int], None] | None,
 ) -> None:
-    report_at = time.monotonic() + PROGRESS_INTERVAL
     declared: list[Any] = []
     progress = counter.progress
-    items = _unconfirmed(calls, progress, submission) if progress else enumerate(calls)
+
+    def pause() -> None:
+        pipeline.finish()
+        counter.report()
+
+    items = _unconfirmed(calls, progress, submission, pause) if progress else enumerate(calls)
     while True:
         try:
             number, call = next(items)
-            message = maker.message(number, submission.id(number), *call)
+            message = first if first and not number else maker.message(number, submission.id(number), *call)
         except StopIteration:
             break
         except Exception:
@@ -432,27 +474,24 @@ def _send(  # noqa: PLR0913, PLR0917
             progress.save()  # before the next message, so that at most `window` tasks are in doubt
         if counter.first:
             break
-        if on_progress and time.monotonic() >= report_at:
-            on_progress(submission.confirmed, submission.sent)
-            report_at = time.monotonic() + PROGRESS_INTERVAL
+        counter.report()
     pipeline.finish()
     if progress:
         progress.save()
-    if on_progress:
-        on_progress(submission.confirmed, submission.sent)
+    counter.report(is_last=True)
 
 
 def _unconfirmed(
-    calls: Iterable[Call], progress: jobs.Progress, submission: Submission
+    calls: Iterable[Call], progress: jobs.Progress, submission: Submission, pause: Callable[[], None]
 ) -> Iterator[tuple[int, Call]]:
-    """Yield the calls that no earlier run has had confirmed, with their indexes, and count the others."""
+    """Yield the calls that no other run has had confirmed, with their indexes, and count the others."""
     for number, call in enumerate(calls):
-        if progress.is_confirmed(number):
+        if progress.must_send(number, pause):
+            yield number, call
+        else:
             submission.sent += 1
             submission.confirmed += 1
             submission.resumed += 1
-        else:
-            yield number, call
 
 
 def _attach(submission: Submission, error: BaseException) -> None:

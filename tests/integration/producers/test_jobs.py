@@ -8,10 +8,12 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import pytest
-from celery import Celery
+from celery import Celery, Signature, Task, chord, signals
 from celery.exceptions import TaskRevokedError
 from kombu.exceptions import EncodeError
 
@@ -22,6 +24,7 @@ from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.core.publish import jobs
 from clusterkit.runtime.core.store import outcomes, revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
@@ -35,6 +38,7 @@ from clusterkit.runtime.errors import (
 )
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from tests.tools.samples import JOB_CALLS
 
 pytestmark = [pytest.mark.live_services("worker-default"), pytest.mark.gate]
 LIVE = {"producers": [{"name": "web"}, {"name": "blind", "results": False}]}
@@ -165,6 +169,12 @@ def test_a_refused_item_has_failed_and_the_next_run_sends_it(
         ([1, 2, 3.0], {}, "other items"),
         ([1, 2, arguments(3, base=2)], {}, "other items"),
         ([1, 2, 3], {"ignore_result": True}, "ignore_result=False"),
+        ([1, 2, 3], {"headers": {"tenant": "b"}}, "another header 'tenant'"),
+        ([1, 2, 3], {"tenant": "b"}, "another header 'properties'"),
+        ([1, 2, 3], {"queue": "cpu"}, "another queue"),
+        ([1, 2, 3], {"link": Signature(ECHO)}, "another link"),
+        ([1, 2, 3], {"link_error": Signature(ECHO)}, "another link_error"),
+        ([1, 2, 3], {"time_limit": 5}, "another time_limit"),
     ],
 )
 def test_refuses_the_name_for_other_work(
@@ -175,6 +185,82 @@ def test_refuses_the_name_for_other_work(
         submit(items, **options)
     assert submit([1, 2, 3]).resumed == 3
     assert sent_items(cluster, 3) == [1, 2, 3]
+
+
+def test_resumes_despite_other_ids_traces_and_times(submit: Submit, operator: Celery) -> None:
+    def run(**options: Any) -> Submission:
+        step = partial(operator.signature, ECHO)
+        link = step() | chord([step(), step()], step(), app=operator) | step()
+        link.freeze()
+        headers = {"tenant": "a", "X-Request-ID": uuid.uuid4().hex}
+        return submit([1, 2], headers=headers, link=link, **options)
+
+    run()
+    assert run(priority=3, countdown=60, expires=3_600, compression="zlib", window=5).resumed == 2
+
+
+@pytest.mark.parametrize("way", ["signal", "header of a base class", "keyword of a base class"])
+def test_refuses_the_name_for_a_context_that_the_app_adds(
+    way: str, submit: Submit, cluster: LiveCluster, request: pytest.FixtureRequest
+) -> None:
+    app, tenant, published = join(Celery(set_as_current=False), cluster.file("producer")), "a", []
+
+    def context() -> dict[str, Any]:
+        return {"tenant": tenant, "at": time.time(), "day": datetime.now(UTC).isoformat()}
+
+    def before(headers: dict[str, Any], **_: Any) -> None:
+        headers.update(context() if way == "signal" else {}, copy_of_id=headers["id"])
+
+    def after(headers: dict[str, Any], **_: Any) -> None:
+        published.append(headers["id"])
+
+    class Base(Task):
+        def apply_async(self, args: Any, kwargs: Any, **options: Any) -> Any:
+            kwargs |= context() if way.startswith("keyword") else {}
+            return super().apply_async(
+                args, kwargs, headers=context() if way.startswith("header") else {}, **options
+            )
+
+    for signal, receiver in ((signals.before_task_publish, before), (signals.after_task_publish, after)):
+        signal.connect(receiver)
+        request.addfinalizer(partial(signal.disconnect, receiver))
+
+    @app.task(name=ECHO, shared=False, base=Task if way == "signal" else Base)
+    def task(value: Any, **_: Any) -> Any:
+        return value
+
+    first = submit([1, 2], task=task, app=app)
+    assert submit([1, 2], task=task, app=app).resumed == 2
+    tenant = "b"
+    with pytest.raises(JobRefusedError, match=r"another (header 'tenant'|set of added arguments)\n"):
+        submit([1, 2], task=task, app=app)
+    assert published == [first.id(0), first.id(1)]
+    assert sent_items(cluster, 2) == [1, 2]
+
+
+def test_resumes_a_job_of_the_first_format(submit: Submit, cluster: LiveCluster, operator: Celery) -> None:
+    keys = json.loads((ROOT / "tests/support/inputs/samples/job-1/store.json").read_text())
+    operator.backend.client.mset(keys)
+    operator.backend.mark_as_done("451f6312-91f4-4c1e-8a55-000000000000", "the first result")
+    items = [arguments(*args, **kwargs) for args, kwargs in JOB_CALLS]
+    resumed = submit(items, task="shop.price", job="prices", headers={"tenant": "a"})
+    assert (resumed.resumed, resumed[0].get(timeout=WAIT_TIMEOUT)) == (1, "the first result")
+    assert [message.headers["id"] for message in cluster.take(QUEUE, 2)] == [resumed.id(1), resumed.id(2)]
+
+
+def test_a_late_save_keeps_the_confirms_of_another_sender(
+    submit: Submit, operator: Celery, name: str
+) -> None:
+    submit(range(6))
+    store = operator.backend
+    job = job_records.read(store.client, name)
+    store.client.delete(job_records.unconfirmed_key(job))
+    stalled, successor = (jobs.Progress(store, job, None, is_new=False) for _ in range(2))
+    for progress, indexes in ((successor, [2, 3]), (stalled, [0])):
+        for index in indexes:
+            progress.confirm(index)
+        progress.save()
+    assert job_records.unconfirmed(store.client, job) == [range(1, 2), range(4, 6)]
 
 
 def test_a_restart_has_none_of_the_earlier_results(submit: Submit, operator: Celery) -> None:

@@ -1,4 +1,4 @@
-"""A job has the results of a plain loop, although its script or the result store's master is killed."""
+"""A job has the results of a plain loop, although its script runs twice, or it or the store is killed."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def kill_and_resume(
                 ROOT / "tests/support/clients/killed_job.py",
                 *map(str, (count, window, *death)),
             ],
-            env=ENVIRONMENT | {"CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "client.json")},
+            env=ENVIRONMENT
+            | {"CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "client.json"), "PATIENCE": "1"},
             capture_output=True,
             text=True,
             timeout=WAIT_TIMEOUT + count / 100,
@@ -113,6 +114,82 @@ def test_a_killed_job_resumes(live: LiveCluster, tmp_path: Path) -> None:
         kill_and_resume(live, tmp_path / "runs", 600, 10, release)
 
 
+class Copies:
+    """Copies of the job's script, which log in with the producer's ``file``."""
+
+    def __init__(self, file: Path, count: int, window: int, **environment: str) -> None:
+        self._command = [
+            BIN / "python",
+            ROOT / "tests/support/clients/killed_job.py",
+            str(count),
+            str(window),
+        ]
+        self._environment = ENVIRONMENT | {"CLUSTERKIT_CONFIG": str(file), "JOB": "copies", **environment}
+        self._count = count
+        self._processes: list[subprocess.Popen[str]] = []
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        command = [*self._command, *arguments]
+        self._processes.append(
+            subprocess.Popen(
+                command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            )
+        )
+        return self._processes[-1]
+
+    def finish(self, process: subprocess.Popen[str]) -> None:
+        output = process.communicate(timeout=2 * WAIT_TIMEOUT)[0]
+        expected = [{"number": number, "price": number * 3} for number in range(self._count)]
+        assert json.loads(output.splitlines()[-1]) == expected
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+            process.communicate()
+
+
+def repeats(live: LiveCluster, workers: Workers, count: int) -> list[int]:
+    """Return the items that have run again, once the queue is empty."""
+    eventually(lambda: not live.waiting("default"), what="all copies of the messages are taken")
+    for node in list(workers.nodes):
+        workers.stop(node)
+        workers.join(node)
+    runs = Counter(int(line.split()[0]) for line in (workers.folder / "runs").read_text().splitlines())
+    assert runs.keys() == set(range(count))
+    return sorted((runs - Counter(range(count))).elements())
+
+
+@pytest.mark.gate
+@pytest.mark.live_services
+@pytest.mark.parametrize("stalls", [False, True], ids=["together", "one stalls"])
+def test_two_copies_of_a_script_run_each_item_once(
+    live: LiveCluster, tmp_path: Path, *, stalls: bool
+) -> None:
+    count, window = 1_000, 10
+    live.start()
+    live.write_files({"jobs.price": "default"})
+    environment = {"JOB": "stalled", "PATIENCE": "1"} if stalls else {}
+    with (
+        closing(Workers(live, "default", tmp_path, "jobsapp")) as workers,
+        closing(Copies(live.model.state_dir / "client.json", count, window, **environment)) as copies,
+    ):
+        (tmp_path / "modules/jobsapp.py").write_text(FIXED)
+        workers.launch(ENTRY, "--concurrency", "1", "--loglevel", "CRITICAL", CLUSTERKIT_APP="jobsapp:app")
+        if stalls:  # each stops in the middle of its turn, and the first goes on while the second is stopped
+            scripts = []
+            for item in ("300", "600"):
+                scripts.append(copies.start("sending", item, "stop"))
+                assert os.WIFSTOPPED(os.waitpid(scripts[-1].pid, os.WUNTRACED)[1])
+            for script in scripts:
+                script.send_signal(signal.SIGCONT)
+                copies.finish(script)
+        else:
+            for script in [copies.start(), copies.start()]:
+                copies.finish(script)
+        in_doubt = {*range(300 - window, 300), *range(600 - window, 600)} if stalls else set()
+        assert set(repeats(live, workers, count)) <= in_doubt
+
+
 @pytest.mark.long
 @pytest.mark.redeploys
 def test_a_killed_job_of_100_000_items_resumes(shared: LocalCluster, tmp_path: Path) -> None:
@@ -148,14 +225,21 @@ def test_a_job_outlasts_a_failover_of_the_result_store(
     with (
         resultstore.running(tmp_path, replicated=True) as store,
         closing(Workers(live, "default", tmp_path, "jobsapp")) as workers,
+        closing(Copies(tmp_path / "producer.json", count, 50, JOB="prices")) as copies,
     ):
+        second: list[subprocess.Popen[str]] = []
+        struck: list[str] = []
 
         def with_store(file: ClusterFile, role: str) -> ClusterFile:
             own = store.file(role)
             return replace(file, result_url=own.result_url, result_master=own.result_master)
 
         def reach(current: str, item: int) -> None:
-            if (current, item) == (phase, 100):
+            if (current, item) == ("sending", 99) and not second:
+                second.append(copies.start())
+                assert "another process is sending" in second[0].stdout.readline()
+            if (current, item) == (phase, 100) and not struck:
+                struck.append(master)
                 store.processes[master].send_signal(fault)
 
         def submit() -> bulk.Submission:
@@ -179,6 +263,7 @@ def test_a_job_outlasts_a_failover_of_the_result_store(
             reach("collecting", len(prices))
         assert store.master() != master
         assert sorted(prices) == [(number, number * 3) for number in range(count)]
+        copies.finish(second[0])
         again = submit()
         assert (again.resumed, again.id(0)) == (count, job.id(0))
         assert len((tmp_path / "runs").read_text().splitlines()) == count

@@ -1,9 +1,10 @@
 """Runs the job `prices` of `jobsapp`, and prints its outcomes as JSON, unless it is killed first.
 
-    killed_job.py COUNT WINDOW [sending|collecting ITEM SECONDS]
+    killed_job.py COUNT WINDOW [sending|collecting ITEM SECONDS|stop]
 
 The script dies SECONDS after it has reached ITEM in that phase. SIGALRM has no handler, so like SIGKILL it
-ends the process at any instruction, and nothing cleans up.
+ends the process at any instruction, and nothing cleans up. With `stop`, it stops itself with SIGSTOP instead.
+$PATIENCE replaces the seconds for which it waits for a silent sender.
 """
 
 # ruff: noqa: T201 - the test reads the output
@@ -11,17 +12,24 @@ ends the process at any instruction, and nothing cleans up.
 from __future__ import annotations
 
 import json
+import logging
+import os
 import signal
 import sys
 
 from clusterkit.runtime import connect, submit_many
+from clusterkit.runtime.core.store import job_turns
 
+logging.basicConfig()
+job_turns.PATIENCE = float(os.environ.get("PATIENCE", job_turns.PATIENCE))
 count, window = map(int, sys.argv[1:3])
 phase, last, seconds = sys.argv[3:] or ("", "", "")
 
 
 def reach(current: str, item: int) -> None:
-    if (current, str(item)) == (phase, last):
+    if (current, str(item), seconds) == (phase, last, "stop"):
+        os.kill(os.getpid(), signal.SIGSTOP)
+    elif (current, str(item)) == (phase, last):
         signal.setitimer(signal.ITIMER_REAL, float(seconds))
 
 
@@ -38,13 +46,13 @@ class Items(list):
 
 
 task = connect().signature("jobs.price", kwargs={"factor": 3}, queue="default")
-submission = submit_many(task, Items(range(count)), job="prices", window=window)
+submission = submit_many(task, Items(range(count)), job=os.environ.get("JOB", "prices"), window=window)
 print("sent", flush=True)
 outcomes = {}
 for index, outcome in submission.as_completed():
     assert index not in outcomes
     outcomes[index] = outcome.result if outcome.successful() else repr(outcome.result)
     reach("collecting", len(outcomes))
-if phase:
+if seconds not in {"", "stop"}:
     signal.pause()
 print(json.dumps([outcomes[index] for index in range(count)]))

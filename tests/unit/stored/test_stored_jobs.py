@@ -6,11 +6,12 @@ import copy
 import json
 
 import pytest
-from celery import Celery
+from celery import Celery, Signature
 
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.formats import NewerFormatError
-from clusterkit.runtime.core.publish import jobs
+from clusterkit.runtime.core.publish import job_context, jobs
+from clusterkit.runtime.core.publish.pipeline import Message
 from clusterkit.runtime.errors import BadInputError
 from tests.tools.samples import JOB_CALLS
 
@@ -28,6 +29,19 @@ def test_opens_the_job(store):
     assert (job.task, job.total, job.has_results) == ("shop.price", 3, True)
     assert job_records.unconfirmed(store, job) == [range(1, 3)]
     assert job.digest == jobs.digest(Celery(set_as_current=False), job.task, {}, JOB_CALLS)
+
+
+def test_a_later_release_computes_the_same_context():
+    link = Signature("shop.notify", ["tea"], options={"task_id": "any", "queue": "mail"})
+    notice = {"id": "1", "tenant": "acme"}, "default", (("tea",), {}, {"callbacks": [link], "chain": None})
+    message = Message(0, "1", b"", b"", b"", notice=notice)
+    assert job_context.of(message, {"time_limit": 5}, (("tea",), {}), 0) == {
+        "queue": "1080a60800d9e5bddc69f51489c636a7",
+        "set of added arguments": "8ac7013cbde6653282485bd35d0b6806",
+        "header 'tenant'": "eb737e40d6ac063f0352520f443534d3",
+        "link": "a72b8afaf91ad98d82cbd03de97b4fc6",
+        "time_limit": "ef2d127de37b942baad06145e54b0c61",
+    }
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 from clusterkit.runtime.contract import formats
@@ -56,6 +56,8 @@ class Job:
     """The Unix time before the first task was sent, by the producer's clock."""
     has_results: bool = True
     """False if the tasks ignore their results."""
+    context: dict[str, str] | None = field(default=None, hash=False)
+    """The digests of the queue and of each header, link and option, by name. None if they are unknown."""
 
     def encode(self) -> str:
         """Return the stored form."""
@@ -71,7 +73,7 @@ class Job:
         with contextlib.suppress(ValueError, TypeError, AttributeError):
             content = json.loads(stored)
             formats.JOB.check(content.get("format"), f"the record of job {name!r}")
-            job = cls(**{field.name: content[field.name] for field in fields(cls) if field.name in content})
+            job = cls(**{each.name: content[each.name] for each in fields(cls) if each.name in content})
             if job.name == name and job._is_valid():
                 return job
         raise BadInputError(
@@ -85,6 +87,7 @@ class Job:
             and isinstance(self.task, str)
             and isinstance(self.total, int)
             and 0 <= self.total <= 16**INDEX_DIGITS
+            and isinstance(self.context, dict | None)
             and 0 <= self.started < _END_OF_TIME
         )
 
@@ -111,6 +114,11 @@ def unconfirmed_key(job: Job) -> str:
 def sent_key(job: Job) -> str:
     """Return the key of the Unix time at which a sender last stored its confirms, by the sender's clock."""
     return f"{JOBS}sent:{job.prefix}"
+
+
+def turn_key(job: Job, number: int) -> str:
+    """Return the key of a sender's turn (`core.store.job_turns`). The first has the ``number`` 0."""
+    return f"{JOBS}turn:{job.prefix}:{number}"
 
 
 def last_sent(store: Any, job: Job) -> float:
@@ -144,8 +152,13 @@ def latest(store: Any, limit: int = 100) -> list[Job]:
 
 def unconfirmed(store: Any, job: Job) -> list[range]:
     """Return the indexes of the items that are not known to be confirmed, as ascending ranges."""
+    return parse_unconfirmed(store.get(unconfirmed_key(job)), job)
+
+
+def parse_unconfirmed(stored: Any, job: Job) -> list[range]:
+    """Like `unconfirmed`, for the ``stored`` value of `unconfirmed_key`."""
     with contextlib.suppress(ValueError, TypeError):  # without a readable record, no confirm is known
-        spans = [range(start, stop) for start, stop in json.loads(store.get(unconfirmed_key(job)))]
+        spans = [range(start, stop) for start, stop in json.loads(stored)]
         bounds = [0, *(bound for span in spans for bound in (span.start, span.stop)), job.total]
         if bounds == sorted(bounds):
             return spans

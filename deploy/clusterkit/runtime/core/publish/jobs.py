@@ -3,8 +3,7 @@
 The record, with a digest of all items, is stored before the first task is sent. Comparing the items while
 sending would need less memory, but would refuse a changed list only after part of it had run.
 
-A job has no lock, because the lock of a killed script would delay its next run. Two scripts that send one job
-at the same time may both send an item, but under the same id and with the same arguments.
+Of several scripts that run one job, one sends at a time (`job_turns`), and the others follow its confirms.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import json
 import os
 import pickle
 import time
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from celery import Celery, states
@@ -28,8 +27,9 @@ from clusterkit.runtime.contract import job_records, message_size, notices, size
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.publish.pipeline import WINDOW
+from clusterkit.runtime.core.store import job_turns
 from clusterkit.runtime.core.store.backend import Backend, store_of
-from clusterkit.runtime.core.store.connection import failing_if_full, without_retries
+from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.core.store.outcomes import Results, reaching_store
 from clusterkit.runtime.errors import BadInputError, JobRefusedError
 
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 Call: TypeAlias = "tuple[Sequence[Any], Mapping[str, Any]]"
 #: The unconfirmed items for which a resumed job looks for a stored state. The killed run's window is unknown.
 _IN_DOUBT: Final = 10 * WINDOW
+#: Seconds between looks at another sender's progress.
+_POLL_INTERVAL: Final = 0.1
 #: The types that JSON keeps, besides `list` and `dict`.
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
@@ -110,15 +112,20 @@ def _lost_types(call: Call) -> Iterator[str]:
 
 
 class Progress:
-    """Which items of ``job`` are confirmed. At first, all but those in the ranges ``unconfirmed``."""
+    """Which items of ``job`` are confirmed, and whether this process may send the others. Call `close`.
 
-    def __init__(self, store: Backend, job: Job, unconfirmed: Iterable[range]) -> None:
+    ``results`` has the tasks' states, if they store any. ``is_new`` is false if the job is resumed.
+    """
+
+    def __init__(self, store: Backend, job: Job, results: Results | None, *, is_new: bool) -> None:
         self.job = job
-        self._store = store
-        self._flags = bytearray(b"\1") * job.total
-        for span in unconfirmed:
-            self._flags[span.start : span.stop] = bytes(len(span))
+        self._store, self._results, self._is_new = store, results, is_new
+        self._turn = job_turns.Turn(store, job)
+        self._flags = bytearray(job.total)
+        #: The stored list of unconfirmed items, as this process has last read or written it.
+        self._stored: bytes | None = None
         self._is_saved = True
+        self._read()
 
     def is_confirmed(self, index: int) -> bool:
         """Return whether the item at ``index`` needs no sending."""
@@ -129,67 +136,119 @@ class Progress:
         self._flags[index] = 1
         self._is_saved = False
 
-    def save(self) -> None:
-        """Store the confirms that are new since the last call, if any."""
-        if self._is_saved:
-            return
+    def must_send(self, index: int, pause: Callable[[], object]) -> bool:
+        """Return whether this process must send the item at ``index``. Wait while another process may do so.
+
+        ``pause`` is called before each attempt to become the sender. It must collect all confirms.
+        """
+        while not (self.is_confirmed(index) or self._turn.is_held):
+            pause()
+            self.save()
+            is_sender = self._turn.try_taking()
+            if not is_sender:
+                time.sleep(_POLL_INTERVAL)
+            self._read()  # after taking the turn, so that it has the last sender's last confirms
+            if is_sender and (self._turn.number or not self._is_new):
+                self._confirm_started()
+        return not self.is_confirmed(index)
+
+    def _confirm_started(self) -> None:
+        """Confirm the items of a killed sender's last window that have a state, and so have arrived."""
+        if self._results:
+            in_doubt = islice(chain.from_iterable(starmap(range, self._unconfirmed())), _IN_DOUBT)
+            for index, state in self._results.states(in_doubt):
+                if state != states.PENDING:
+                    self.confirm(index)
+            self.save()  # so that the items in doubt are always the first unconfirmed ones
+
+    def _unconfirmed(self) -> list[tuple[int, int]]:
         spans, stop = [], 0
         while (start := self._flags.find(0, stop)) >= 0:
             stop = self._flags.find(1, start)
             if stop < 0:
                 stop = self.job.total
             spans.append((start, stop))
-        seconds = _kept(self._store)
+        return spans
 
-        def write(pipe: Any) -> None:
+    def _read(self) -> None:
+        with reaching_store():
+            self._merge(self._store.client.get(job_records.unconfirmed_key(self.job)))
+
+    def _merge(self, stored: bytes | None) -> bool:
+        """Add the confirms in ``stored``. Return whether another process has written it."""
+        if stored == self._stored:
+            return False
+        self._stored, start = stored, 0
+        for span in [*job_records.parse_unconfirmed(stored, self.job), range(self.job.total, 0)]:
+            self._flags[start : span.start] = b"\1" * (span.start - start)
+            start = span.stop
+        return True
+
+    def save(self) -> None:
+        """Store the confirms that are new since the last call, if any."""
+        while not self._is_saved:
+            spans = self._unconfirmed()
+            replaced = self._replace(text := json.dumps(spans).encode())
+            # A sender that has stalled must put back the confirms of its successor.
+            self._is_saved = not self._merge(replaced) or self._unconfirmed() == spans
+            self._stored = text
+
+    def _replace(self, unconfirmed: bytes) -> Any:
+        seconds = job_turns.kept(self._store)
+
+        def commands(pipe: Any) -> None:
             pipe.set(job_records.sent_key(self.job), time.time(), ex=seconds)
-            pipe.set(job_records.unconfirmed_key(self.job), json.dumps(spans), ex=seconds)
+            pipe.set(job_records.unconfirmed_key(self.job), unconfirmed, ex=seconds, get=True)
 
-        _write(self._store, write)
-        self._is_saved = True
+        return job_turns.write(self._store, commands)[1]
 
-    def try_saving(self) -> None:
-        """Like `save`, but without waiting for the store or hiding the error that stopped the sending."""
+    def close(self) -> None:
+        """Save and pass the turn on, without waiting for the store or hiding an error of the sending."""
         with contextlib.suppress(Exception), without_retries():
             self.save()
+        self._turn.end()
+
+
+def exists(app: Celery, name: str) -> bool:
+    """Return whether a job called ``name`` is recorded."""
+    with reaching_store():
+        return job_records.read(_store_of(app).client, name) is not None
 
 
 def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
     """Record the job ``wanted``, or resume the job that has its name. ``backend`` has the tasks' results.
 
     Raises:
-        JobRefusedError: the recorded job has another task or other items.
+        JobRefusedError: the recorded job has another task, other items or another context.
         ResultsExpiredError: results of the recorded job may have expired.
     """
     store = _store_of(app)
-    seconds = _kept(store)
+    seconds = job_turns.kept(store)
+
+    def record(pipe: Any) -> None:
+        # The index first, so that no record is unlisted after a kill.
+        pipe.zremrangebyscore(job_records.INDEX, "-inf", wanted.started)
+        pipe.zadd(job_records.INDEX, {wanted.name: wanted.started + seconds})
+        pipe.set(job_records.key(wanted.name), wanted.encode(), nx=not restart, ex=seconds)
+
     with reaching_store():
         job = None if restart else job_records.read(store.client, wanted.name)
         if job is None:
-            # The index first, so that no record is unlisted after a kill.
-            _write(store, lambda pipe: pipe.zremrangebyscore(job_records.INDEX, "-inf", wanted.started))
-            _write(store, lambda pipe: pipe.zadd(job_records.INDEX, {wanted.name: wanted.started + seconds}))
-            key = job_records.key(wanted.name)
-            _write(store, lambda pipe: pipe.set(key, wanted.encode(), nx=not restart, ex=seconds))
+            job_turns.write(store, record)
             job = job_records.read(store.client, wanted.name) or wanted  # another script may have been first
-        _check_same(job, wanted)
-        unconfirmed = job_records.unconfirmed(store.client, job)
-    progress = Progress(store, job, unconfirmed)
-    if job.prefix != wanted.prefix and job.has_results:
-        results = Results(backend, job.prefix, job.started)
-        if results.may_have_expired():
-            confirmed = filter(progress.is_confirmed, range(job.total))
-            if missing := sum(state == states.PENDING for _, state in results.states(confirmed)):
-                raise results.expired(missing)
-        # The last window of a killed run may have arrived. A stored state proves that as well as a confirm.
-        for index, state in results.states(islice(chain.from_iterable(unconfirmed), _IN_DOUBT)):
-            if state != states.PENDING:
-                progress.confirm(index)
-        progress.save()  # so that the items in doubt are always the first unconfirmed ones
+    _check_same(job, wanted)
+    is_new = job.prefix == wanted.prefix
+    results = Results(backend, job.prefix, job.started) if job.has_results else None
+    progress = Progress(store, job, results, is_new=is_new)
+    if results and not is_new and results.may_have_expired():
+        confirmed = filter(progress.is_confirmed, range(job.total))
+        if missing := sum(state == states.PENDING for _, state in results.states(confirmed)):
+            raise results.expired(missing)
     return progress
 
 
 def _check_same(job: Job, wanted: Job) -> None:
+    advice = "choose another name, or pass restart=True to run all items again"
     if job.task != wanted.task:
         difference = f"the task {job.task!r}, not {wanted.task!r}"
     elif job.total != wanted.total:
@@ -198,12 +257,14 @@ def _check_same(job: Job, wanted: Job) -> None:
         difference = "other items, or the same items in another order"
     elif job.has_results != wanted.has_results:
         difference = f"ignore_result={not job.has_results}"
+    elif job.context is not None and job.context != wanted.context:
+        parts = sorted({name for name, _ in job.context.items() ^ (wanted.context or {}).items()})
+        difference = f"another {' and '.join(parts)}"
+        if any(name.startswith("header") for name in parts):
+            advice += ". If a header differs for each run and affects no result, start its name with trace-"
     else:
         return
-    raise JobRefusedError(
-        f"job {job.name!r} was started with {difference}",
-        next_step="choose another name, or pass restart=True to run all items again",
-    )
+    raise JobRefusedError(f"job {job.name!r} was started with {difference}", next_step=advice)
 
 
 def _store_of(app: Celery) -> Backend:
@@ -219,12 +280,3 @@ def _store_of(app: Celery) -> Backend:
         f"a job is recorded in the cluster's result store, but the app {app.main!r} is not connected to it",
         next_step="pass the app to clusterkit.runtime.connect() first",
     )
-
-
-def _kept(store: Backend) -> int:
-    return store.cluster.result_expires + job_records.KEPT
-
-
-def _write(store: Backend, command: Callable[[Any], object]) -> None:
-    with reaching_store(), failing_if_full("record the job"):
-        store.ensure(store.replicated, (command,))
