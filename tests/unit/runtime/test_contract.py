@@ -73,6 +73,24 @@ def test_a_nodes_settings_are_keys_of_the_inventory() -> None:
     assert node_file.NodeSettings.__annotations__.keys() <= WorkerNode.model_fields.keys()
 
 
+def test_every_key_of_the_store_says_whether_a_move_and_a_backup_keep_it() -> None:
+    names = {name for name in constants(store_keys) if name.startswith("clusterkit:")}
+    assert names - store_keys.FATES.keys() == {store_keys.EXECUTIONS}
+    package = ROOT / "deploy/clusterkit"
+    made_up = {
+        (file.name, name)
+        for file in package.rglob("*.py")
+        if file.name != "store_keys.py"
+        for groups in re.findall(r"[\"'](clusterkit:\w[\w:]*)|(EXECUTIONS(?:}[\w{]| \+))", file.read_text())
+        for name in filter(None, groups)
+    }
+    assert made_up == {
+        ("store_election.py", store_keys.POSITION),
+        ("inspection.py", "clusterkit:inspect"),  # a routing key
+        ("drill.py", "EXECUTIONS}{"),
+    }
+
+
 def test_every_header_has_a_type() -> None:
     assert headers.Headers.__annotations__.keys() == {*constants(headers), "expires"}
 

@@ -15,8 +15,8 @@ from collections import Counter, defaultdict, deque
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.headers import RELEASE
-from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -33,7 +33,7 @@ CLOCK_TOLERANCE: Final = 30
 #: A running node has reported within this many seconds, even if its clock is a little slow.
 _RECENT: Final = 3 * INTERVAL
 #: A sorted set of node names by report time, and the key prefix of each node's report.
-INDEX: Final = f"{EXECUTIONS}counts"
+INDEX: Final = store_keys.COUNTS
 PREFIX: Final = f"{INDEX}:"
 #: Key prefix of the dead-letter counters, followed by `queue:reason`.
 DIED: Final = f"{INDEX}:died:"
@@ -45,7 +45,7 @@ _DEGRADED_KEPT: Final = 14 * 86_400
 #: Who runs a deployment, and the lease that the command renews while it lives.
 DEPLOYER, DEPLOYER_LEASE = f"{INDEX}:deployer", f"{INDEX}:deployer:lease"
 #: Written by each deployment (`Expected`).
-EXPECTED: Final = "clusterkit:expected"
+EXPECTED: Final = store_keys.EXPECTED
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)

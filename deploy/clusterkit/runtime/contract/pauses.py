@@ -10,7 +10,7 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime.contract.counters import PREFIX as _METRICS
+from clusterkit.runtime.contract.store_keys import PAUSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import redis
 
 #: Followed by the queue's name. The ACLs let workers and the exporter read below this prefix.
-PREFIX: Final = f"{_METRICS}paused:"
+PREFIX: Final = PAUSES
 
 
 @dataclass(frozen=True)

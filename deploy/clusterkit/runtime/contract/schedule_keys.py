@@ -5,8 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from clusterkit.runtime.contract.store_keys import SCHEDULE
+
 #: Followed by an entry's name, or by another colon for RedBeat's own keys.
-PREFIX: Final = "clusterkit:redbeat:"
+PREFIX: Final = SCHEDULE
 #: When each entry is next due.
 DUE: Final = f"{PREFIX}:schedule"
 #: The names of the entries from `beat_schedule`, as opposed to those added at run time.

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 #: Seconds between two passes of the whole cluster.
 _INTERVAL: Final = 3_600
 #: Exists while the latest pass is recent.
-_RECENT: Final = f"{store_keys.EXECUTIONS}revokes-extended"
+_RECENT: Final = store_keys.REVOKES_EXTENDED
 #: A task below this level is due within 6 days, and every revoke is kept for longer.
 _FIRST_LEVEL: Final = 19
 

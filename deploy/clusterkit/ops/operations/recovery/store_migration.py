@@ -1,4 +1,4 @@
-"""Copy task results, chord counters and revoked task ids from one result store to another.
+"""Copy task results, chord counters, jobs and revoked task ids from one result store to another.
 
 Each value is read and written with the commands for its Redis type. DUMP and MIGRATE are unsuitable: a server
 rejects dumps from a newer version, and the two servers may be unable to reach each other.
@@ -17,7 +17,7 @@ from celery.backends.base import KeyValueStoreBackend
 from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.contract.store_keys import CHORDS, REJECTIONS, REVOKED, SETTLED
+from clusterkit.runtime.contract.store_keys import FATES, SCHEDULE
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
@@ -30,8 +30,8 @@ _RESULT: Final = KeyValueStoreBackend.task_keyprefix
 _GROUP: Final = KeyValueStoreBackend.group_keyprefix
 #: The common prefix of those two.
 _CELERY: Final = "celery-task"
-#: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
-_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED, CHORDS)
+#: Prefixes of the keys about tasks. The schedule moves earlier, entry by entry.
+_PREFIXES: Final = (_CELERY, *(name for name, fate in FATES.items() if fate.moves and name != SCHEDULE))
 _BATCH_SIZE: Final = 200
 #: The number of group ids that a message lists.
 _SHOWN: Final = 5

@@ -22,7 +22,7 @@ ALREADY_STORED: Final = "already_stored"
 #: Seconds for which an entry is kept at least: 12 days.
 KEPT: Final = 2**20
 #: Prefix of the sorted sets of the days on which a node consumed a queue, as the Unix times of their starts.
-_CONSUMED: Final = f"{store_keys.EXECUTIONS}consumed:"
+_CONSUMED: Final = store_keys.CONSUMED
 #: The days that each queue must have been consumed since a revoke, and the seconds until such a set expires.
 _DAY, _CONSUMED_DAYS, _CONSUMED_EXPIRY = 86_400, 12, 2**25
 #: Entries per command. The store serves other clients between commands.

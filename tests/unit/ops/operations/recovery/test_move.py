@@ -16,12 +16,13 @@ from clusterkit.extras.imports import import_cluster
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations import schedule
+from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract import counters, job_records, store_keys
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.core.store import revokes
@@ -69,6 +70,32 @@ def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -
     assert (new.lrange(f"{CHORD}.j", 0, -1), new.smembers(f"{CHORD}.d")) == ([b"b", b"a"], {b"a", b"b"})
     assert all(0 < new.ttl(key) <= DAY for key in (RESULT, f"{CHORD}.j"))
     assert new.ttl(f"{CHORD}.d") == -1
+
+
+def test_moves_the_keys_that_are_declared_to_move(server: Store) -> None:
+    old, new = two_stores(server)
+    fates = {name: fate for name, fate in store_keys.FATES.items() if name != store_keys.SCHEDULE}
+    old.mset(dict.fromkeys(fates, 1))
+    move_keys(old, new, replicas=0)
+    assert {key.decode() for key in new.scan_iter()} == {name for name, fate in fates.items() if fate.moves}
+
+
+def test_moves_a_job_with_its_progress(server: Store) -> None:
+    old, new = two_stores(server)
+    job = job_records.Job("prices", "price", "451f6312-91f4-4c1e-8a55-", 3, "digest", 1.0)
+    old.mset({job_records.key(job.name): job.encode(), job_records.unconfirmed_key(job): "[[2, 3]]"})
+    old.zadd(job_records.INDEX, {job.name: 2.0})
+    move_keys(old, new, replicas=0)
+    assert (job_records.latest(new), job_records.unconfirmed(new, job)) == ([job], [range(2, 3)])
+
+
+def test_a_restore_writes_the_keys_that_are_declared_to_be_backed_up(server: Store) -> None:
+    store, _ = two_stores(server, decode=True)
+    paused = SimpleNamespace(queue="default", to_json=dict)
+    saved: Any = SimpleNamespace(paused=[paused], revoked={"id": 1}, statics=["report"], schedule=[])
+    backup.restore_store(saved, store, replace_entries=False)
+    written = {max(filter(key.startswith, store_keys.FATES), key=len) for key in store.scan_iter()}
+    assert written == {name for name, fate in store_keys.FATES.items() if fate.is_backed_up}
 
 
 def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
