@@ -270,6 +270,11 @@ def submit_many(  # noqa: PLR0913
     be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item,
     and keeps no record of a job.
 
+    A job also compares the headers and arguments that a signal receiver or a base class adds, except the
+    current time and the task's id. For that, a resumed job builds its first item's message without sending
+    it: `before_task_publish` fires for a task that never runs, and a custom `apply_async` sees a failed
+    publish. The priority, the ETA, the expiry and the links' task ids may differ between runs.
+
     Any exception during sending, including Ctrl-C, gets a `submission` attribute and a note with its counts.
 
     Args:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 #: The names of W3C's trace context, Sentry, Zipkin, Jaeger, Datadog, New Relic, Elastic, AWS and Google, of
-#: request IDs, and any that the app starts with `trace-`. docs/howto/tasks.md lists them.
+#: request IDs, and any that the app starts with `trace-`.
 _PER_CALL: Final = re.compile(
     r"traceparent|tracestate|b3|uber-trace-id|newrelic|elasticapm|x-amzn-trace-id|x-cloud-trace-context"
     r"|(trace|sentry|x-b3|x-datadog)-.*|(x[-_])?(request|correlation|trace|span)[-_]?id"
