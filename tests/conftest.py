@@ -17,13 +17,14 @@ from clusterkit.ops.common.resources import prepare_for_ansible
 from tests.support.clusters import livecluster
 from tests.support.lab.labcluster import MEASUREMENTS
 from tests.support.servers import sharedbroker
-from tests.support.suite import groups, longruns, tiers
+from tests.support.suite import caches, groups, longruns, tiers
 from tests.support.suite.cputime import CpuTime
 from tests.support.suite.groups import INDEPENDENT
 from tests.support.suite.progress import Progress
 from tests.support.suite.tiers import COLLECTED, LONG_TARGETS, tier_of_path
 
 prepare_for_ansible()
+caches.install()
 
 TIER = tiers.current()
 #: Timeout of a unit or component test in seconds. Other tests deploy clusters and get more (pyproject.toml).
@@ -50,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(cleanup.close)
     if os.environ.get("TEST_TIMES"):
         config.option.durations = 20
-        cpu_time = CpuTime(containers=TIER in {"test-hosts", *LONG_TARGETS})
+        cpu_time = CpuTime(TIER, containers=TIER in {"test-hosts", *LONG_TARGETS})
         cleanup.callback(cpu_time.close)
         config.pluginmanager.register(cpu_time)
     cleanup.enter_context(sharedbroker.for_this_run())
@@ -104,9 +105,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     groups.sort(items)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
     """Exempt the imported modules from garbage collection: Celery runs a full one before each fork."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

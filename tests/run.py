@@ -3,21 +3,28 @@
 
 `make test` needs none. The other tiers need a browser, a database, CPython's own tests, Prometheus or a
 Docker engine. A test is skipped if its package cannot be installed; in CI it fails.
+
+This process outlives pytest, and kills what an interrupted run has left. Fixtures cannot do that: xdist gives
+them only ten seconds, and a signal may arrive while they deploy or tear down.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+
+import psutil
 
 from clusterkit.ops.build import conda
 from clusterkit.ops.common.makeflags import command_line_variables
@@ -35,10 +42,12 @@ LONG_TARGETS = ("test-long", "test-release")
 WEBLATE_BUILD_PACKAGES = (
     "build-essential pkg-config libacl1-dev liblz4-dev libssl-dev libxxhash-dev libzstd-dev"
 )
+#: From <linux/prctl.h>.
+PR_SET_CHILD_SUBREAPER = 36
 
 
 def main() -> None:
-    """Replace this process with pytest, for the tier or for the tests that TESTS names."""
+    """Run pytest for the tier, or for the tests that TESTS names, and exit with its code."""
     os.chdir(ROOT)
     sys.path[:0] = [str(ROOT), str(ROOT / "tests/apps/modules")]
     target = sys.argv[1]
@@ -54,7 +63,48 @@ def main() -> None:
     if pins := os.environ.get("TEST_VERSIONS", "").split():
         os.environ["PYTHONPATH"] = str(_install_versions(pins))
     pytest = str(Path(sys.executable).parent / "pytest")
-    os.execve(pytest, [pytest, *options, *named], {**os.environ, "TEST_TIER": target})  # noqa: S606
+    os.environ["TEST_TIER"] = target
+    sys.exit(supervise([pytest, *options, *named]))
+
+
+def supervise(command: list[str]) -> int:
+    """Run ``command``, and return its exit code. If it was interrupted, kill the processes that it left."""
+    if sys.platform == "linux":  # a daemon becomes a child of this process, instead of init
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    signals: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        signals.append(number)
+        if number != signal.SIGINT:  # Ctrl-C also reaches pytest, and a second signal would end its teardown
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child, signal.SIGINT)
+
+    child = os.posix_spawn(command[0], command, os.environ)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number == signal.SIGINT or signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, interrupt)
+    while (exited := os.wait())[0] != child:  # like init, so that no daemon remains as a zombie
+        pass
+    code = os.waitstatus_to_exitcode(exited[1])
+    if signals or code not in {0, 1}:  # 1 means that tests have failed
+        # The children of each killed process become children of this one.
+        while leftovers := [process for process in psutil.Process().children() if not _stays(process)]:
+            for process in leftovers:
+                process.kill()
+                os.waitpid(process.pid, 0)
+    return code if code >= 0 else 128 - code
+
+
+def _stays(process: psutil.Process) -> bool:
+    """Return whether a process belongs to Docker, another user, or a broker that TEST_RABBITMQ keeps."""
+    try:
+        name, home = process.name(), Path(process.environ().get("CLUSTERKIT_HOME", "/"))
+    except psutil.Error as error:
+        return isinstance(error, psutil.AccessDenied)
+    if name.startswith(("dockerd", "containerd")):
+        return True
+    kept_broker = os.environ.get("TEST_RABBITMQ")
+    return bool(kept_broker and home.is_relative_to(Path(kept_broker).resolve()))
 
 
 def _install_versions(pins: list[str]) -> Path:
