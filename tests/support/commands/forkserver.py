@@ -29,6 +29,8 @@ from pathlib import Path
 
 from clusterkit.ops.common.resources import prepare_for_ansible
 
+#: Resolved strictly: without this file, every test would still pass, but much more slowly.
+_HOOK = (Path(__file__).parent / "forking" / "sitecustomize.py").resolve(strict=True)
 _PRELOADED = {
     "command": """clusterkit.entry.main ansible_runner celery.app.amqp celery.app.control celery.app.task
         celery.backends.redis cryptography.x509 httpcore httpx jinja2 kombu.transport.pyamqp
@@ -46,7 +48,7 @@ _READ_AT_IMPORT = ("ANSIBLE_", "PYTHON", "COLUMNS")
 
 def environment(variables: dict[str, str]) -> dict[str, str]:
     """Return ``variables`` with which a command in this checkout is forked, unless they have PYTHONPATH."""
-    return {"PYTHONPATH": str(Path(__file__).with_name("forking")), "TEST_FORK_SERVERS": _start()} | variables
+    return {"PYTHONPATH": str(_HOOK.parent), "TEST_FORK_SERVERS": _start()} | variables
 
 
 @functools.cache
