@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.commands import forkserver
 from tests.support.harness import (
     BIN,
     ENVIRONMENT,
@@ -63,7 +64,8 @@ def test_a_new_broker_starts_once_before_the_import_and_gets_its_queues_after_it
 def healthy_nodes(cluster: LocalCluster) -> Any:
     def nodes_if_healthy() -> Any:
         command = [str(BIN / "clusterkit"), "cluster", "status", "--json", f"--cluster={cluster.directory}"]
-        done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=False)
+        variables = forkserver.environment(ENVIRONMENT)
+        done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, check=False)
         return done.returncode == 0 and json.loads(done.stdout)["nodes"]
 
     return eventually(nodes_if_healthy, what="the cluster is healthy", cluster=cluster)
@@ -82,6 +84,8 @@ def test_submit_prints_the_result_from_the_pool(cluster: LocalCluster, pool: str
     assert cluster.make("submit", *task).stdout.strip() == "3"
 
 
+@pytest.mark.long
+@pytest.mark.release
 def test_pool_overrides_every_node_until_a_plain_up(cluster: LocalCluster) -> None:
     def pools(table: str) -> dict[str, str]:
         return dict(re.findall(r"(?m)^(\w+)@localhost +(\w+)", table))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 
 import pytest
@@ -11,17 +12,21 @@ from kombu.transport import memory, virtual
 from tests.support.suite import processstate
 
 
-def _restore_process() -> Iterator[None]:
-    """Undo the changes that a test, or a file's fixtures, made to process-wide state."""
+# pytest sets up a scope's automatic fixtures of this file before those of the folders and files below it.
+@pytest.fixture(autouse=True, scope="module")
+def _restore_after_file() -> Iterator[None]:
+    """Undo the changes that a file's fixtures made to process-wide state."""
+    gc.collect()
+    gc.freeze()  # or each full collection would scan all that the earlier files have left
     with processstate.restored():
         yield
 
 
-# pytest sets up a scope's automatic fixtures of this file before those of the folders and files below it.
-_restore_after_file = pytest.fixture(
-    _restore_process, autouse=True, scope="module", name="_restore_after_file"
-)
-_restore_after_test = pytest.fixture(_restore_process, autouse=True, name="_restore_after_test")
+@pytest.fixture(autouse=True)
+def _restore_after_test() -> Iterator[None]:
+    """Undo the changes that a test made to process-wide state."""
+    with processstate.restored():
+        yield
 
 
 @pytest.fixture(autouse=True, scope="module")

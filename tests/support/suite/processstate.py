@@ -25,6 +25,7 @@ import clusterkit.runtime.worker.consumer
 import clusterkit.runtime.worker.lifecycle  # noqa: F401
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.monitoring import announcer
+from clusterkit.runtime.monitor.catalogue.model import Entry
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.node.reporter import Reporter
 
@@ -61,9 +62,13 @@ def restored() -> Iterator[None]:
 
 
 def _interpreter() -> Iterator[Undo]:
-    environment = os.environ.copy()
+    encoded = vars(os.environ)["_data"]  # much faster to copy and compare
+    before = encoded.copy()
 
     def restore_environment() -> None:
+        if encoded == before:
+            return
+        environment = {os.fsdecode(name): os.fsdecode(value) for name, value in before.items()}
         for name, _ in os.environ.items() - environment.items():
             del os.environ[name]
         os.environ.update(environment.items() - os.environ.items())
@@ -121,9 +126,12 @@ def _assigned() -> list[tuple[Any, str]]:
 
 def _runtime() -> Iterator[Undo]:
     yield revokes.invalidate  # its shared memory is too large to copy
+    values = {}  # many modules import the same singleton
     for module, name in _variables(len(sys.modules)):
         value = getattr(module, name)
+        values[id(value)] = value
         yield _attribute(module, name)
+    for value in values.values():
         if isinstance(value, _CONTAINERS):
             yield _contents(value)
         elif hasattr(value, "cache_clear"):
@@ -151,6 +159,8 @@ def _variables(_module_count: int) -> list[tuple[Any, str]]:
     """Return the runtime's global containers, singletons, and functions that run once, such as warnings."""
 
     def is_state(value: Any) -> bool:
+        if type(value) is Entry:  # constants, and more than all the rest
+            return False
         if type(value) is type(_variables):
             return bool(value.__wrapped__.__annotations__.get("return") == "None")
         return (
@@ -169,20 +179,20 @@ def _variables(_module_count: int) -> list[tuple[Any, str]]:
 
 
 def _attribute(owner: Any, name: str) -> Undo:
-    def read() -> Any:
-        return type(owner) if name == "__class__" else vars(owner).get(name, _MISSING)
+    return functools.partial(_reassign, owner, name, _read(owner, name))
 
-    before = read()
 
-    def undo() -> None:
-        if read() is before:
-            return
-        if before is _MISSING:
-            delattr(owner, name)
-        else:
-            setattr(owner, name, before)
+def _read(owner: Any, name: str) -> Any:
+    return type(owner) if name == "__class__" else vars(owner).get(name, _MISSING)
 
-    return undo
+
+def _reassign(owner: Any, name: str, before: Any) -> None:
+    if _read(owner, name) is before:
+        return
+    if before is _MISSING:
+        delattr(owner, name)
+    else:
+        setattr(owner, name, before)
 
 
 def _contents(container: Any) -> Undo:

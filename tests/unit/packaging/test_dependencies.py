@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import sys
 import tomllib
@@ -23,8 +24,12 @@ BROUGHT_ALONG = {
     "pydantic-core": "pydantic",
     "tornado": "flower",
 }
-#: Several distributions have a part of a package named so; this one requires the others.
-DISTRIBUTIONS = {**packages_distributions(), "opentelemetry": ["opentelemetry-sdk"]}
+
+
+@functools.cache
+def distributions() -> dict[str, list[str]]:
+    # Several distributions have a part of the package `opentelemetry`; this one requires the others.
+    return {**packages_distributions(), "opentelemetry": ["opentelemetry-sdk"]}
 
 
 def imported(folder: Path) -> set[str]:
@@ -37,7 +42,7 @@ def imported(folder: Path) -> set[str]:
                 names = [node.module]
             found |= {name.partition(".")[0] for name in names}
     own = {"clusterkit", "tasks"}
-    return {_normal(DISTRIBUTIONS.get(name, [name])[0]) for name in found - own - sys.stdlib_module_names}
+    return {_normal(distributions().get(name, [name])[0]) for name in found - own - sys.stdlib_module_names}
 
 
 def _normal(name: str) -> str:

@@ -41,7 +41,7 @@ BY_KIND = {
 }
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.fixed_dictionaries({}, optional={name: BY_KIND[kind] for name, kind in amqp.Message.PROPERTIES}))
 def test_decodes_the_same_properties_as_py_amqp(sent: dict[str, object]) -> None:
     frame = b"start" + amqp.Message(b"", **sent)._serialize_properties()

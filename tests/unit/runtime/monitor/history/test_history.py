@@ -298,8 +298,12 @@ def traffic(path: Path, numbers: range, failing: int) -> History:
 def test_the_size_limit_deletes_successes_first(path: Path) -> None:
     history = traffic(path, range(12_000), failing=1)
     assert history.count(Filter()) < 12_000 / 4, "the limit has been reached for three periods"
-    assert history.search(Filter("boom"), limit=-1)[-1].id == "task-0"
-    assert history.count(Filter(state="FAILURE")) == 120
+    assert history.task("task-1") is None
+    assert ids(history, "task-0") == ["task-0"]
+    for failures in (Filter("boom"), Filter(state="FAILURE")):
+        assert [task.id for task in history.search(failures, limit=-1)] == [
+            f"task-{n}" for n in range(11_900, -1, -100)
+        ]
     coverage = history.coverage()
     assert coverage.complete_since("FAILURE") == THEN + 3
     for state in ("", "SUCCESS"):

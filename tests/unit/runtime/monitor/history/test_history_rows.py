@@ -263,29 +263,6 @@ def test_the_first_page_does_not_read_the_other_tasks(
     assert instructions(tasks=3_000) <= instructions(tasks=300) + 1
 
 
-def test_the_first_failure_is_found_after_three_periods_at_the_size_limit(path: Path) -> None:
-    """One task in 100 fails. The period is what the history holds when it reaches its limit."""
-    writer = Writer(path)
-    pruner = Pruner(writer.database)
-    recorded = period = 0
-    with closing(writer.database):
-        while not period or recorded < 4 * period:
-            with writer.database:
-                for n in range(recorded, recorded + 200):
-                    writer.record(run(f"task-{n}", THEN + n / 100, error="" if n % 100 else "Boom()"))
-            recorded += 200
-            if pruner.by_size(int(17.5 * 2**20)):
-                period = period or recorded
-    history = History(path)
-    assert history.task("task-1") is None
-    assert ids(history, "task-0") == ["task-0"]
-    assert (
-        ids(history, "boom")
-        == ids(history, state="FAILURE")
-        == [f"task-{n}" for n in range(recorded - 100, -1, -100)]
-    )
-
-
 def test_the_query_and_the_task_agree_on_whose_message_is_kept(path: Path) -> None:
     def task(task_id: str, state: State = State.FAILURE, node: str = "a@one", **fields: Any) -> Task:
         attempt = Attempt(state, node, sent=THEN - 1, ended=THEN, **fields)

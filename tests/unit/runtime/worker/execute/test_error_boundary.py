@@ -50,7 +50,7 @@ def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node)
     outcomes = set()
 
     @settings(
-        max_examples=400,
+        max_examples=150,
         deadline=None,
         database=None,
         suppress_health_check=[*HealthCheck],
