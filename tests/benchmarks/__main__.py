@@ -30,21 +30,14 @@ from tests.benchmarks.soak import run as soak
 from tests.benchmarks.soak.record import Record
 from tests.benchmarks.workload import Workload
 from tests.benchmarks.workloads import (
-    awaits,
-    broker,
     calls,
     collect,
     cpu,
     cpumap,
     dask,
     drain,
-    idle,
-    latency,
-    mixed,
     publish,
-    slow,
     stored,
-    stream,
     waiting,
 )
 
@@ -53,10 +46,7 @@ if TYPE_CHECKING:
 
 WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
-    for module in (
-        *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed),
-        *(calls, cpumap, collect, broker, idle),
-    )
+    for module in (publish, drain, stored, waiting, cpu, calls, cpumap, collect)
 } | {workload.name: workload for workload in dask.WORKLOADS}
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
 SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)

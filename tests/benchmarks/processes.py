@@ -182,32 +182,6 @@ def in_turn(  # noqa: PLR0913
     return Measured(json.loads(answer), used, added)
 
 
-@contextlib.contextmanager
-def in_background(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[None]:
-    """Run a background `benchwork` process, which reports readiness and exits when its stdin closes.
-
-    Raises:
-        MeasureError: The process failed, or ran for longer than ten minutes.
-    """
-    with log.open("ab") as errors:
-        process = psutil.Popen(
-            command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
-        )
-    too_long = threading.Timer(_LONGEST_THERE, process.kill)
-    too_long.start()
-    try:
-        _expect(process, command, log)
-        yield
-        with contextlib.suppress(BrokenPipeError):
-            process.stdin.close()
-        if process.wait(_LONGEST_THERE):
-            raise MeasureError(f"{' '.join(command)} exited with {process.wait()}; see {log}")
-    finally:
-        too_long.cancel()
-        process.stdout.close()
-        end(process)
-
-
 def _expect(process: Any, command: Sequence[str], log: Path) -> str:
     line: str = process.stdout.readline()
     if not line:

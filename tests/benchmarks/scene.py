@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-import httpx
 import kombu
 import psutil
 from amqp.exceptions import NotFound
@@ -28,7 +27,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
-from tests.benchmarks.processes import Measured, MeasureError, in_background, in_turn, running
+from tests.benchmarks.processes import Measured, MeasureError, in_turn, running
 from tests.support.commands.maketargets import MAKE
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -52,15 +51,11 @@ class Scene:
     """The running benchmark cluster. ``cores`` is the number of worker processes per system."""
 
     def __init__(self, cluster: Cluster, peers_url: str) -> None:
-        peer = kombu.Connection(peers_url)
-        self._monitor = (peer.userid, peer.password)
-        self._api = f"http://127.0.0.1:{cluster.ports.management}"
         self.cores = len(os.sched_getaffinity(0))
         self.directory = cluster.home / "bench"
         self.log = self.directory / "log"
         self.directory.mkdir(exist_ok=True)
-        self._operator_file = str(cluster.operator_file)
-        operator = ClusterFile.load(self._operator_file)
+        operator = ClusterFile.load(str(cluster.operator_file))
         self._operator_url, self.result_url = operator.broker_url, operator.result_url
         self._peers_url = peers_url
         socket = cluster.home / "supervisor" / "supervisor.sock"
@@ -112,42 +107,6 @@ class Scene:
         with running(each, [{**self.environment, **environment}] * len(each), self.log) as started:
             yield started
 
-    def _deployed(self, name: str) -> tuple[list[str], dict[str, str]]:
-        """Return the command and environment of a deployed worker node."""
-        with self.nodes(name) as [node]:
-            while "--app" not in node.cmdline():  # not yet exec'd by supervisord and clusterkit-worker
-                time.sleep(0.01)
-            return node.cmdline(), node.environ()
-
-    @contextlib.contextmanager
-    def copies(self, name: str, count: int) -> Iterator[list[psutil.Process]]:
-        """Run ``count`` copies of the deployed node ``name``, with one process each."""
-        command, environment = self._deployed(name)
-        size = self.directory / "one.json"
-        size.write_text('{"concurrency": 1}', encoding="utf-8")
-        commands, environments = [], []
-        for number in range(count):
-            own = {"--hostname": f"{name}@idle-{number}", "--statedb": str(self.directory / f"idle-{number}")}
-            commands.append(
-                [own.get(before, word) for before, word in zip(["", *command], command, strict=False)]
-            )
-            environments.append(
-                {**environment, "CLUSTERKIT_SERVICE": f"idle-{number}", "CLUSTERKIT_NODE_FILE": str(size)}
-            )
-        with running(commands, environments, self.log) as started:
-            yield started
-
-    @contextlib.contextmanager
-    def fleet(self, module: str, nodes: int, *options: str) -> Iterator[None]:
-        """Simulate ``nodes`` idle worker nodes and one event consumer for the duration of the block."""
-        command = _command("python", "-m", "benchwork.fleet", module, str(nodes), *options)
-        environment = self.environment
-        if module == "kit":  # nodes and the event consumer need users with different permissions
-            worker = self._deployed("steady")[1][CONFIG_VARIABLE]
-            environment = {**environment, CONFIG_VARIABLE: worker, "BENCH_READER": self._operator_file}
-        with in_background(command, environment, self.log):
-            yield
-
     def measure(
         self,
         *command: str,
@@ -179,17 +138,6 @@ class Scene:
         with self._channel(place) as channel:
             return int(channel.queue_declare(place.queue, passive=True).message_count)
 
-    def consumers(self, place: Place) -> int:
-        """Return the number of consumers of a queue."""
-        with self._channel(place) as channel:
-            return int(channel.queue_declare(place.queue, passive=True).consumer_count)
-
-    def traffic(self) -> tuple[int, int]:
-        """Return the broker's totals of published and delivered messages, which lag by a few seconds."""
-        answer = httpx.get(f"{self._api}/api/overview", auth=self._monitor, timeout=60, trust_env=False)
-        counted = answer.raise_for_status().json().get("message_stats", {})
-        return counted.get("publish", 0), counted.get("deliver_get", 0)
-
     @contextlib.contextmanager
     def _channel(self, place: Place) -> Iterator[Any]:
         with kombu.Connection(self._peers_url if place.peers else self._operator_url) as connection:
@@ -210,18 +158,6 @@ class Scene:
             if time.monotonic() > deadline:
                 raise MeasureError(f"{marks.done()} of {marks.count} tasks ran; see {self.log}")
             time.sleep(max(0.002, marks.count / 5e6))  # checking a million marks takes 1 ms
-
-    def consumed_by(self, place: Place, least: int, within: float = _DONE_WITHIN) -> None:
-        """Wait until a queue has ``least`` consumers.
-
-        Raises:
-            MeasureError: The consumers did not appear in ``within`` seconds.
-        """
-        deadline = time.monotonic() + within
-        while (there := self.consumers(place)) < least:
-            if time.monotonic() > deadline:
-                raise MeasureError(f"{there} of {least} consumers on {place.queue}; see {self.log}")
-            time.sleep(0.5)
 
     def holds(self, place: Place, count: int) -> None:
         """Wait until a queue holds exactly ``count`` messages.

@@ -12,12 +12,11 @@ import psutil
 
 from tests.benchmarks.scene import Place, Scene
 
-#: noop: empty tasks. nap: sleep 10 ms. slow: sleep 1 s. compute: CPU-bound, one task at a time per process.
-#: paced: published at a set rate, one task at a time per process. stored: no-ops with results.
-#: mixed: short and long tasks on two nodes with one slot each.
-Kind = Literal["noop", "nap", "slow", "compute", "paced", "stored", "mixed"]
+#: noop: empty tasks. nap: sleep 10 ms. compute: CPU-bound, one task at a time per process.
+#: stored: no-ops with results.
+Kind = Literal["noop", "nap", "compute", "stored"]
 #: Concurrency per process for tasks that sleep.
-WAITING: Final[dict[Kind, int]] = {"nap": 100, "slow": 1_000}
+WAITING: Final[dict[Kind, int]] = {"nap": 100}
 
 Workers = Callable[[Scene, Kind], AbstractContextManager[list[psutil.Process]]]
 
@@ -56,20 +55,14 @@ class System:
 _KIT_QUEUES: Final[dict[Kind, str]] = {
     "noop": "drain",
     "nap": "waits",
-    "slow": "steady",
     "compute": "steady",
-    "paced": "steady",
     "stored": "steady",
-    "mixed": "mixed",
 }
 _KIT_NODES: Final[dict[Kind, tuple[str, ...]]] = {
     "noop": ("drain",),
     "nap": ("waits-1", "waits-2"),
-    "slow": ("slow-1", "slow-2"),
     "compute": ("steady",),
-    "paced": ("steady",),
     "stored": ("steady",),
-    "mixed": ("mixed-1", "mixed-2"),
 }
 _PEER_QUEUES: Final = {
     "benchwork.stock": "celery",
@@ -90,8 +83,6 @@ def _node(name: str, scene: Scene, kind: Kind) -> AbstractContextManager[list[ps
 
 def _stock(scene: Scene, kind: Kind, *options: str) -> AbstractContextManager[list[psutil.Process]]:
     worker = ("celery", "--app", "benchwork.stock", "worker", *options)
-    if kind == "mixed":
-        return scene.processes(*((*worker, "--concurrency", "1", "--hostname", f"{n}@bench") for n in (1, 2)))
     if kind not in WAITING:
         backend = {"CELERY_RESULT_BACKEND": scene.result_url} if kind == "stored" else {}
         return scene.processes((*worker, "--concurrency", str(scene.cores)), **backend)
@@ -109,10 +100,6 @@ def _stock_tuned(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil
     return scene.processes(worker, BENCH_WAY="tuned")
 
 
-def _processes(scene: Scene, kind: Kind) -> str:
-    return str(2 if kind == "mixed" else scene.cores)
-
-
 def _dramatiq(
     scene: Scene, kind: Kind, /, **environment: str
 ) -> AbstractContextManager[list[psutil.Process]]:
@@ -122,7 +109,7 @@ def _dramatiq(
             "dramatiq",
             "benchwork.dramatiq_tasks",
             "--processes",
-            _processes(scene, kind),
+            str(scene.cores),
             "--threads",
             str(threads),
         ),
@@ -134,15 +121,16 @@ def _taskiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Proc
     at_once = {"noop": 100, **WAITING}.get(kind, 1)
     return scene.processes(
         (
-            *("taskiq", "worker", "benchwork.taskiq_tasks:broker", "--workers", _processes(scene, kind)),
+            *("taskiq", "worker", "benchwork.taskiq_tasks:broker", "--workers", str(scene.cores)),
             *("--max-async-tasks", str(at_once), "--max-threadpool-threads", "1", "--log-level", "WARNING"),
         ),
         BENCH_PREFETCH=str(at_once),
     )
 
 
-def _raw(scene: Scene, kind: Kind, /, **environment: str) -> AbstractContextManager[list[psutil.Process]]:
-    return scene.processes(*[("python", "-m", "benchwork.raw")] * scene.cores, **environment)
+def _raw(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
+    del kind
+    return scene.processes(*[("python", "-m", "benchwork.raw")] * scene.cores)
 
 
 _LATE: Final = "late ack, redelivered if the worker dies"
@@ -215,9 +203,3 @@ RAW: Final = System(
     _raw,
     pipelined=True,
 )
-
-
-def raw(name: str, way: str) -> System:
-    """Return a plain py-amqp system with its own queue, configured by ``way`` (see `benchwork.raw`)."""
-    system = replace(RAW, name=name, way=way, queue="-".join(("raw", *way.split())))
-    return replace(system, workers=functools.partial(_raw, **system.environment))

@@ -29,7 +29,7 @@ from tests.benchmarks.processes import MeasureError
         (["everyday", "--work", "chrod-gevent"], "no workload 'chrod'. Did you mean 'chord'"),
         (["everyday", "--work", "chord-bulk"], "'chord' cannot be sent by `submit_many`"),
         (["everyday", "--work", "async-gevent"], "'async' cannot run on gevent"),
-        (["sleep", "broker", "--peer", "dramatiq"], "BENCH=broker has no peer 'dramatiq'"),
+        (["sleep", "collect", "--peer", "dramatiq"], "BENCH=collect has no peer 'dramatiq'"),
         (["everyday", "--against", "/"], "AGAINST has to be another checkout of the kit, not /"),
     ],
 )

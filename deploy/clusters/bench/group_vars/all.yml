@@ -11,8 +11,6 @@ queues:
   drain: {profile: throughput}
   waits: {profile: throughput}
   steady: {}
-  awaits: {}
-  mixed: {}
 
 worker_nodes:
   - {name: drain, queues: [drain], task_events: false}
@@ -21,12 +19,4 @@ worker_nodes:
   - {name: steady, queues: [steady]}
   - {name: naps-1, pool: gevent, queues: [steady], concurrency: 100}
   - {name: naps-2, pool: gevent, queues: [steady], concurrency: 100}
-  - {name: slow-1, pool: gevent, queues: [steady], concurrency: 1000}
-  - {name: slow-2, pool: gevent, queues: [steady], concurrency: 1000}
-  - {name: awaits-1, pool: asyncio, queues: [awaits], concurrency: 100}
-  - {name: awaits-2, pool: asyncio, queues: [awaits], concurrency: 100}
-  - {name: mixed-1, queues: [mixed], concurrency: 1}
-  - {name: mixed-2, queues: [mixed], concurrency: 1}
-  - {name: fair-1, queues: [mixed], concurrency: 1, max_wait: 0.02}
-  - {name: fair-2, queues: [mixed], concurrency: 1, max_wait: 0.02}
   - {name: default, queues: [default], prefetch_multiplier: 2}

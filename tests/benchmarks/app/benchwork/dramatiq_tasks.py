@@ -43,38 +43,13 @@ def nap(number: int) -> None:
 
 
 @dramatiq.actor(queue_name="dramatiq")
-def slow(number: int) -> None:
-    """Wait a second."""
-    time.sleep(work.SLOW)
-    marks.here().ran(number)
-
-
-@dramatiq.actor(queue_name="dramatiq")
-def paced(number: int) -> None:
-    """Record the start time, then wait 10 ms."""
-    marks.here().started(number)
-    time.sleep(work.NAP)
-    marks.here().ran(number)
-
-
-@dramatiq.actor(queue_name="dramatiq")
 def compute(number: int, loops: int) -> None:
     """Keep a core busy."""
     work.compute(number, loops)
 
 
-@dramatiq.actor(queue_name="dramatiq")
-def mixed(number: int) -> None:
-    """Be short, or long."""
-    work.mixed(number)
-
-
 class Sender:
     """Publishes with ``send``."""
-
-    def one(self, task: str, *arguments: Any) -> None:
-        """Publish one task."""
-        broker.get_actor(task).send(*arguments)
 
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a task for each of ``arguments``."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from typing import TYPE_CHECKING, Any
@@ -35,38 +34,10 @@ def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@app.task(queue="awaits")
-async def nap_async(number: int) -> None:
-    """Wait 10 ms on the event loop."""
-    await asyncio.sleep(work.NAP)
-    marks.here().ran(number)
-
-
-@app.task(queue="steady")
-def slow(number: int) -> None:
-    """Wait a second."""
-    time.sleep(work.SLOW)
-    marks.here().ran(number)
-
-
-@app.task(queue="steady")
-def paced(number: int) -> None:
-    """Record the start time, then wait 10 ms."""
-    marks.here().started(number)
-    time.sleep(work.NAP)
-    marks.here().ran(number)
-
-
 @app.task(queue="steady")
 def compute(number: int, loops: int) -> None:
     """Keep a core busy."""
     work.compute(number, loops)
-
-
-@app.task(queue="mixed")
-def mixed(number: int) -> None:
-    """Be short, or long."""
-    work.mixed(number)
 
 
 @app.task(queue="steady", ignore_result=False)
@@ -85,15 +56,11 @@ class Sender:
 
     def one(self, task: str, *arguments: Any) -> None:
         """Publish one task."""
-        if os.environ.get("BENCH_WAY") == "async":
-            task += "_async"
         app.tasks[f"{__name__}.{task}"].apply_async(arguments, **self.options)
 
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a task for each of ``arguments``."""
         way = os.environ.get("BENCH_WAY")
-        if way == "async":
-            task += "_async"
         if way == "each":
             for each in arguments:
                 self.one(task, *each)

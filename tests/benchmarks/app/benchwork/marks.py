@@ -1,7 +1,7 @@
 """Records of task runs, in memory-mapped files that every process of every system shares.
 
-Each task has a run count, a finish time and optionally a start time. Recording needs no connection and costs
-the same for all systems, and the benchmark sees missing and repeated runs while it is in progress.
+Each task has a run count and a finish time. Recording needs no connection and costs the same for all systems,
+and the benchmark sees missing and repeated runs while it is in progress.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ class Marks:
     def __init__(self, directory: Path) -> None:
         self.count = (directory / "ran").stat().st_size
         self._ran = _mapped(directory / "ran")
-        self._start_times = memoryview(_mapped(directory / "started")).cast("d")
         self._finish_times = memoryview(_mapped(directory / "finished")).cast("d")
 
     @classmethod
     def new(cls, directory: Path, count: int) -> Marks:
         """Create empty files, replacing any existing ones."""
         directory.mkdir(parents=True, exist_ok=True)
-        for name, size in (("started", count * _TIME), ("finished", count * _TIME), ("ran", count)):
+        for name, size in (("finished", count * _TIME), ("ran", count)):
             unfinished = directory / f"{name}.part"
             unfinished.write_bytes(bytes(size))
             unfinished.rename(directory / name)  # processes that map the old file keep writing there
@@ -42,10 +41,6 @@ class Marks:
         self._finish_times[number] = self._finish_times[number] or time.monotonic()
         self._ran[number] = min(self._ran[number] + 1, 2)
 
-    def started(self, number: int) -> None:
-        """Record the start time of task ``number``."""
-        self._start_times[number] = time.time()
-
     def done(self) -> int:
         """Return how many tasks ran."""
         return self.count - self._ran[:].count(0)
@@ -53,10 +48,6 @@ class Marks:
     def twice(self) -> int:
         """Return how many ran more than once."""
         return self._ran[:].count(2)
-
-    def when(self) -> list[float]:
-        """Return each task's start time, by number; 0.0 if the task has not started."""
-        return [float(start) for start in self._start_times]
 
     def pace(self, warm: int) -> float:
         """Return tasks per second, from the end of ``warm`` warm-up tasks to the last task.

@@ -2,8 +2,7 @@
 
 After warming up, it prints "ready" and waits for a line, while the benchmark measures the broker.
 
-python -m benchwork.produce MODULE TASK COUNT [ARGUMENT ...]       as fast as it goes
-python -m benchwork.produce MODULE TASK COUNT --rate R --seed S    at random, R a second on average
+python -m benchwork.produce MODULE TASK COUNT [ARGUMENT ...]
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
-import random
 import resource
 import sys
 import time
@@ -28,16 +26,11 @@ def main() -> None:
     parser.add_argument("count", type=int)
     parser.add_argument("arguments", type=int, nargs="*")
     parser.add_argument("--first", type=int, default=0, help="number of the first task")
-    parser.add_argument("--rate", type=float)
-    parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     sender = importlib.import_module(options.module).Sender()
     numbers = range(options.first, options.first + options.count)
     try:
-        if options.rate:
-            found: dict[str, Any] = {"submitted": _paced(sender, options, numbers)}
-        else:
-            found = _flat_out(sender, options, [(number, *options.arguments) for number in numbers])
+        found = _flat_out(sender, options, [(number, *options.arguments) for number in numbers])
         print(json.dumps(found), flush=True)  # noqa: T201 - the answer
         sys.stdin.readline()  # the benchmark measures the broker before the connection closes
     finally:
@@ -56,20 +49,6 @@ def _flat_out(sender: Any, options: argparse.Namespace, arguments: list[tuple[in
         "seconds": time.perf_counter() - wall,
         "cpu": _processor_seconds() - processor,
     }
-
-
-def _paced(sender: Any, options: argparse.Namespace, numbers: range) -> list[float]:
-    """Publish at the times of a Poisson process; return when each was due, so that a late publisher shows."""
-    chance = random.Random(options.seed)  # noqa: S311 - the same times for every system
-    turn.wait()
-    due = time.time()
-    times = []
-    for number in numbers:
-        due += chance.expovariate(options.rate)
-        time.sleep(max(due - time.time(), 0))
-        times.append(due)
-        sender.one(options.task, number)
-    return times
 
 
 def _processor_seconds() -> float:

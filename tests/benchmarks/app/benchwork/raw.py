@@ -16,22 +16,11 @@ from benchwork import work
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-QUEUE: Final = os.environ.get("BENCH_QUEUE") or "raw"
-#: Words for what is other than the cheapest way to a quorum queue: topic, policy, each, classic.
-_WAY: Final = os.environ.get("BENCH_WAY", "").split()
-_EXCHANGE: Final = "amq.topic" if "topic" in _WAY else ""
-#: The queue arguments that the kit's policy sets on every version of RabbitMQ.
-_POLICY: Final = {
-    "x-dead-letter-exchange": "amq.fanout",
-    "x-dead-letter-strategy": "at-least-once",
-    "x-overflow": "reject-publish",
-    "x-delivery-limit": 20,
-    "x-max-length": 1_000_000,
-}
+QUEUE: Final = "raw"
 #: Messages under way without a confirm.
 WINDOW: Final = 1_000
 #: The prefetch count, and how many messages are acknowledged at a time.
-PREFETCH, _TOGETHER = 64, 1 if "each" in _WAY else 16
+PREFETCH, _TOGETHER = 64, 16
 
 
 def connect() -> amqp.Connection:
@@ -46,13 +35,7 @@ def connect() -> amqp.Connection:
     )
     connection.connect()
     channel = connection.channel(1)
-    kind = {"x-queue-type": "classic" if "classic" in _WAY else "quorum"}
-    channel.queue_declare(
-        QUEUE, durable=True, auto_delete=False, arguments=kind | (_POLICY if "policy" in _WAY else {})
-    )
-    if _EXCHANGE:  # as the kit's: by its name, and for delayed tasks by whatever ends in that
-        for key in (QUEUE, f"#.{QUEUE}"):
-            channel.queue_bind(QUEUE, _EXCHANGE, key)
+    channel.queue_declare(QUEUE, durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"})
     return connection
 
 
@@ -72,10 +55,6 @@ class Sender:
         while multiple and self._waiting and (oldest := next(iter(self._waiting))) < tag:
             del self._waiting[oldest]
 
-    def one(self, task: str, *arguments: Any) -> None:
-        """Publish one task and wait for its confirm."""
-        self.many(task, [arguments])
-
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a message with the same headers for each of ``arguments``, and wait for all confirms."""
         identity = str(uuid.uuid4())
@@ -92,7 +71,7 @@ class Sender:
             )
             self._tag += 1
             self._waiting[self._tag] = None
-            self._channel.basic_publish(message, exchange=_EXCHANGE, routing_key=QUEUE, mandatory=True)
+            self._channel.basic_publish(message, exchange="", routing_key=QUEUE, mandatory=True)
             self._wait(WINDOW)
         self._wait(1)
 

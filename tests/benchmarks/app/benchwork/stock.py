@@ -41,30 +41,9 @@ def nap(number: int) -> None:
 
 
 @app.task
-def slow(number: int) -> None:
-    """Wait a second."""
-    time.sleep(work.SLOW)
-    marks.here().ran(number)
-
-
-@app.task
-def paced(number: int) -> None:
-    """Record the start time, then wait 10 ms."""
-    marks.here().started(number)
-    time.sleep(work.NAP)
-    marks.here().ran(number)
-
-
-@app.task
 def compute(number: int, loops: int) -> None:
     """Keep a core busy."""
     work.compute(number, loops)
-
-
-@app.task
-def mixed(number: int) -> None:
-    """Be short, or long."""
-    work.mixed(number)
 
 
 @app.task
@@ -76,10 +55,6 @@ def stored(number: int) -> int:
 
 class Sender:
     """Publishes with ``apply_async``."""
-
-    def one(self, task: str, *arguments: Any) -> None:
-        """Publish one task."""
-        app.tasks[f"{__name__}.{task}"].apply_async(arguments)
 
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a task for each of ``arguments``."""

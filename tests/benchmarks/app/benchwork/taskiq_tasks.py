@@ -33,34 +33,13 @@ async def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@broker.task(task_name="slow")
-async def slow(number: int) -> None:
-    """Wait a second."""
-    await asyncio.sleep(work.SLOW)
-    marks.here().ran(number)
-
-
-@broker.task(task_name="paced")
-async def paced(number: int) -> None:
-    """Record the start time, then wait 10 ms."""
-    marks.here().started(number)
-    await asyncio.sleep(work.NAP)
-    marks.here().ran(number)
-
-
 @broker.task(task_name="compute")
 def compute(number: int, loops: int) -> None:
     """Keep a core busy; no coroutine, so that taskiq runs it in a thread."""
     work.compute(number, loops)
 
 
-@broker.task(task_name="mixed")
-def mixed(number: int) -> None:
-    """Be short, or long."""
-    work.mixed(number)
-
-
-_TASKS: Final[dict[str, Any]] = {task.task_name: task for task in (noop, nap, slow, paced, compute, mixed)}
+_TASKS: Final[dict[str, Any]] = {task.task_name: task for task in (noop, nap, compute)}
 
 
 class Sender:
@@ -69,10 +48,6 @@ class Sender:
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._loop.run_until_complete(broker.startup())
-
-    def one(self, task: str, *arguments: Any) -> None:
-        """Publish one task."""
-        self._loop.run_until_complete(_TASKS[task].kiq(*arguments))
 
     def many(self, task: str, arguments: Sequence[tuple[Any, ...]]) -> None:
         """Publish a task for each of ``arguments``."""

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from typing import Final
 
 from benchwork import marks
 
-#: Seconds that the tasks ``nap`` and ``slow`` wait.
-NAP, SLOW = 0.01, 1.0
-#: Seconds of the long tasks of ``mixed``, by their numbers.
-LONG: Final = {170: 1.0, 420: 3.0}
+#: Seconds that the task ``nap`` waits.
+NAP: Final = 0.01
 
 
 def noop(number: int) -> None:
     """Record the run, and do nothing else."""
-    marks.here().ran(number)
-
-
-def mixed(number: int) -> None:
-    """Record the start time, then wait 1 ms, or seconds if in `LONG`."""
-    marks.here().started(number)
-    time.sleep(LONG.get(number, 0.001))
     marks.here().ran(number)
 
 
