@@ -12,7 +12,7 @@ import pytest
 #: Percentage points between two lines.
 _STEP = 5
 #: Seconds after which the next finished test gets a line in any case.
-_LONGEST_SILENCE = 60
+_LONGEST_SILENCE = 10
 
 
 class Progress:
@@ -22,7 +22,8 @@ class Progress:
         reporter.showfspath = False
         vars(reporter)["_show_progress_info"] = False  # it counts the dots, and would end with 0 %
         self.write = reporter.write_line
-        self.started = self.reported_at = time.monotonic()
+        self.started = time.monotonic()
+        self.reported_at = self.started - _LONGEST_SILENCE  # the first test gets a line
         self.finished = self.reported_percent = 0
 
     def pytest_sessionstart(self, session: pytest.Session) -> None:
