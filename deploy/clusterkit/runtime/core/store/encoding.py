@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import gc
 import json
 from typing import Any, Final
 
@@ -23,9 +22,6 @@ from clusterkit.runtime.core.store.chords import ChordBackend
 
 #: Levels of containers that a preview keeps around a value that is not JSON. This also breaks cycles.
 _DEPTH: Final = 4
-#: Bytes from which a value is decoded without garbage collection. The collector would scan the new objects
-#: again and again, although none is garbage, which takes a third of the time for 10 MB.
-_LARGE: Final = 100_000
 
 
 def _loads_any_type(text: bytes | str) -> Any:
@@ -67,13 +63,7 @@ class EncodingBackend(ChordBackend):
         """
         is_tool = payload is not None and hasattr(self.app, "clusterkit_tool")
         loads = _loads_any_type if is_tool else super().decode
-        if pauses_collector := len(payload or "") >= _LARGE and gc.isenabled():
-            gc.disable()
-        try:
-            return stored_results.decode(payload, self._app_serializer, loads)
-        finally:
-            if pauses_collector:
-                gc.enable()
+        return stored_results.decode(payload, self._app_serializer, loads)
 
     def preview(self, value: Any, depth: int = _DEPTH) -> Any:
         """Return ``value`` with a `repr` in place of each part that JSON cannot represent."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from fractions import Fraction
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +10,6 @@ import pytest
 from celery import Celery
 from celery.app.task import Context
 from celery.utils.serialization import UnpickleableExceptionWrapper
-from kombu.exceptions import DecodeError
 
 from clusterkit.runtime.client import ScriptApp
 from clusterkit.runtime.configuration import configure, join
@@ -43,22 +41,6 @@ def test_only_the_app_unpickles(role: str, kind: type, value: Any, preview: Any)
     assert tool.backend.decode(stored) == preview
     assert tool.conf.accept_content == ["json"]
     assert weakened(app) == {}
-
-
-@pytest.mark.parametrize("was_enabled", [True, False])
-def test_a_large_result_is_decoded_without_collections_and_leaves_the_collector_as_it_was(
-    was_enabled: bool, request: pytest.FixtureRequest
-) -> None:
-    backend, rows = joined(serializer="json").backend, [{"n": [number]} for number in range(50_000)]
-    stored = backend.encode(rows)
-    request.addfinalizer(gc.enable)
-    (gc.enable if was_enabled else gc.disable)()
-    before = gc.get_stats()[0]["collections"]
-    assert backend.decode(stored) == rows
-    assert gc.get_stats()[0]["collections"] - before < 5  # instead of one for every 700 objects
-    with pytest.raises(DecodeError):
-        backend.decode(stored[:-1])
-    assert gc.isenabled() is was_enabled
 
 
 def test_pickled_arguments_do_not_prevent_storing_a_json_result() -> None:
