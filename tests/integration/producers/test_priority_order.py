@@ -95,9 +95,7 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
 
     with captured(app) as messages:
         app.send_task("saved", queue=PARKED, priority=3)
-    assert [(message.content.headers[HEADER], message.to_message(0).priority) for message in messages] == [
-        (3, 6)
-    ]
+    assert [(message.content.headers[HEADER], message.content.priority) for message in messages] == [(3, 6)]
 
     executor = ClusterExecutor(app=app, queue=PARKED)
     try:

@@ -12,6 +12,7 @@ from kombu.exceptions import EncodeError
 
 from clusterkit.runtime import bulk
 from clusterkit.runtime.bulk import Refused, Submission, SubmissionTimeoutError, arguments, submit_many
+from clusterkit.runtime.compat import internals
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.core.publish.pipeline import Message
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError
@@ -149,13 +150,10 @@ def test_a_signature_by_name_has_its_options(app: Celery, monkeypatch: pytest.Mo
     sent: list[Message] = []
     monkeypatch.setattr(FakePipeline, "send", lambda _, message: sent.append(message))
     submit_many(app.signature("unit.take", ["b"], shadow="lost", priority=3), ["a"], shadow="shown")
-    ((headers, _, (args, _, _)),) = [message.notice for message in sent]
-    assert (headers["task"], headers["shadow"], sent[0].priority, args) == (
-        "unit.take",
-        "shown",
-        3,
-        ("a", "b"),
-    )
+    (message,) = sent
+    headers = internals.decode_properties(message.head).headers
+    assert (headers["task"], headers["shadow"], message.priority) == ("unit.take", "shown", 3)
+    assert message.body.startswith(b'[["a", "b"]')
 
 
 def test_refuses_a_signature_that_cannot_take_items(power: Any) -> None:

@@ -81,11 +81,6 @@ def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
     return [errback for errback in errbacks if comparable(errback) not in map(comparable, unwanted)]
 
 
-def redirect_call(signature: Any, call: Any) -> None:
-    """Make ``signature.apply_async`` end in ``call(args, kwargs, **options)``, instead of in its task."""
-    signature._apply_async = call
-
-
 def library_errors(connection: Any) -> Any:
     """Return a context manager that turns the broker's errors into kombu's `OperationalError`."""
     return connection._reraise_as_library_errors()

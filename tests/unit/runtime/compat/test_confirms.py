@@ -17,13 +17,16 @@ from typing import Any
 
 import kombu
 import pytest
-from amqp import spec
+from amqp import Message, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.method_framing import frame_handler, frame_writer
 from amqp.serialization import dumps
 from amqp.transport import TCPTransport
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from kombu.transport import pyamqp
 
+from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.amqp.publishing import BaseProducer
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.errors import MessageTooLargeError
@@ -110,6 +113,28 @@ def test_published_bytes_and_encoding_errors_equal_kombus(name: str) -> None:
         options: dict[str, Any] = {"headers": {"a": value, "é": "z"}} if name == "header" else {name: value}
         options |= {"exchange": "celery", "routing_key": name, "mandatory": bool(value), "expiration": 2}
         assert observed(BaseProducer, **options) == observed(kombu.Producer, **options), value
+
+
+NESTED = st.recursive(
+    st.sampled_from(VALUES) | st.text(max_size=4) | st.integers() | st.floats(),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.text(max_size=4), inner, max_size=3),
+    max_leaves=4,
+)
+
+
+@settings(max_examples=200, deadline=None)
+@given(
+    st.dictionaries(st.text(max_size=4), NESTED, max_size=4),
+    st.dictionaries(st.sampled_from(["reply_to", "priority", "timestamp"]), NESTED, max_size=1),
+)
+def test_encodes_generated_headers_as_py_amqp_does(headers: Any, properties: Any) -> None:
+    def encoded(encode: Any) -> Any:
+        try:
+            return encode(Message(b"", application_headers=headers, **properties))
+        except Exception as error:  # noqa: BLE001 - compared
+            return repr(error)
+
+    assert encoded(confirms.encode_properties) == encoded(Message._serialize_properties)
 
 
 @pytest.mark.parametrize("listens", [False, True])

@@ -54,7 +54,7 @@ def received(app: Celery, **options: Any) -> Any:
     """Return the worker's request for a call, after the message has been through AMQP's encoding."""
     with captured(app) as messages:
         app.send_task("take", **options)
-    raw = internals.decode_properties(messages[0].to_message(0).head)
+    raw = internals.decode_properties(messages[0].to_message(app, 0).head)
     raw.body, raw.delivery_info = messages[0].content.body, {"delivery_tag": 1}
     return Request(Message(raw), app=app)
 

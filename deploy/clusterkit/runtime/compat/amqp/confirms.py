@@ -10,7 +10,7 @@ import errno
 import functools
 import select
 from struct import Struct
-from types import BuiltinFunctionType
+from types import BuiltinFunctionType, NoneType
 from typing import Any, Final
 
 from amqp import Message, promise, spec
@@ -18,6 +18,7 @@ from amqp.exceptions import MessageNacked, RecoverableConnectionError
 from amqp.serialization import dumps
 from kombu.transport.pyamqp import Channel
 
+from clusterkit.runtime.compat.app import call_path
 from clusterkit.runtime.errors import MessageTooLargeError
 
 #: A basic.ack frame: type, channel, size, class, method, (skipped) delivery tag and multiple, end marker.
@@ -28,6 +29,8 @@ _QUICK_WRITE: Final = 0.01
 _LENGTH, _DOUBLE, _FLAGS = Struct(">I").pack, Struct(">d").pack, Struct(">H").pack
 #: The bytes of a header frame besides the message's properties.
 _HEADER_FRAME: Final = 20
+#: The default limit of RabbitMQ and py-amqp on a frame, in bytes.
+_FRAME_MAX: Final = 131_072
 #: The name, type and flag of each message property, in wire order.
 _PROPERTIES: Final = [(name, kind, 0x8000 >> index) for index, (name, kind) in enumerate(Message.PROPERTIES)]
 #: The result of a publish: as in py-amqp, a fulfilled promise without a value.
@@ -58,6 +61,7 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     transport = connection and connection._transport
     seconds_left = getattr(transport and transport.having_timeout, "seconds_left", None)
     is_usual = timeout == confirm_timeout and type(msg) is Message and channel._confirm_selected
+    is_usual = is_usual and call_path.has_stock_channel()
     msg = _Content(msg, connection) if type(msg) is Message else msg
     if not (is_usual and timeout and seconds_left and poll and _is_idle(transport, poll())):
         return channel.basic_publish_confirm(
@@ -161,14 +165,18 @@ class _Content:
         self._connection = connection
 
     def _serialize_properties(self) -> Any:
-        """Raise before the first write if the broker would close the connection: headers get one frame."""
-        encoded, limit = encode_properties(self._message), self._connection.frame_max - _HEADER_FRAME
-        if len(encoded) > limit:
-            raise MessageTooLargeError(
-                f"the message's headers have {len(encoded):,} bytes; the limit is {limit:,}",
-                next_step="pass large values as arguments",
-            )
+        encoded = encode_properties(self._message)
+        check_headers(encoded, self._connection.frame_max)  # before the first write
         return encoded
+
+
+def check_headers(encoded: bytes, frame_max: int = _FRAME_MAX) -> None:
+    """Raise `MessageTooLargeError` unless the ``encoded`` properties and headers fit in one frame."""
+    if len(encoded) > (limit := frame_max - _HEADER_FRAME):
+        raise MessageTooLargeError(
+            f"the message's headers have {len(encoded):,} bytes; the limit is {limit:,}",
+            next_step="pass large values as arguments",
+        )
 
 
 def encode_properties(message: Any) -> bytes:
@@ -212,7 +220,7 @@ def _table(table: dict[str, Any]) -> bytes:
             parts += (name, b"d", _DOUBLE(value))
         elif kind is dict and not value:  # no stamps
             parts += (name, b"F\0\0\0\0")
-        elif kind is list and value == [None, None]:  # no time limits
+        elif kind is list and [*map(type, value)] == [NoneType, NoneType]:  # no time limits
             parts += (name, b"A\0\0\0\2VV")
         else:
             parts += (name, _value(value))

@@ -13,6 +13,7 @@ from kombu.utils.functional import ChannelPromise
 
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.contract import custom_properties
+from clusterkit.runtime.contract.headers import ENTRY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,6 +53,14 @@ class BaseProducer(kombu.Producer):
         if connection and hash(entity) in connection.client.declared_entities:
             return False
         return super().maybe_declare(entity, *args, **options)
+
+    def publish(self, body: Any, *args: Any, **options: Any) -> Any:
+        """Publish ``body``. A periodic run gets no AMQP expiration."""
+        if options.get("expiration") is not None and ENTRY in (options.get("headers") or ()):
+            # The broker would keep each expired periodic run as a dead letter, although the next run
+            # replaces it. A worker discards it, because it has the header `expires`.
+            del options["expiration"]
+        return super().publish(body, *args, **options)
 
     def _publish(self, *args: Any) -> Any:
         # The arguments are the body, priority, content type, content encoding, headers, properties, ...

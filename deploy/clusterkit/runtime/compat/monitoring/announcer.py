@@ -63,11 +63,25 @@ def task_sent(  # noqa: PLR0913
 
     ``is_received`` is whether ``body`` was decoded from a stored message.
     """
+    masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
+    if fields := notice(headers, routing_key, tasks, body, is_received=is_received):
+        send(connection, "task-sent", headers["id"], fields)
+
+
+def notice(
+    headers: Mapping[str, Any],
+    routing_key: str | None,
+    tasks: Mapping[str, Any],
+    body: Any,
+    *,
+    is_received: bool = False,
+) -> dict[str, Any] | None:
+    """Return the fields of the event that `task_sent` sends, if any."""
     name = str(headers.get("task"))
-    if "id" in headers and getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
-        masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
-        fields = notices.described(headers, routing_key, body, is_received=is_received)
-        send(connection, "task-sent", headers["id"], {**fields, **notices.membership(headers, body)})
+    if "id" not in headers or not getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
+        return None
+    fields = notices.described(headers, routing_key, body, is_received=is_received)
+    return {"uuid": headers["id"], **fields, **notices.membership(headers, body)}
 
 
 def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callable[..., Any]:

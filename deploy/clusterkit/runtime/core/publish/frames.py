@@ -1,35 +1,38 @@
 """Captures the message that `apply_async` would send, and builds similar messages from it cheaply.
 
-Celery takes 200 microseconds to route and build a message. Calls of one task with the same options differ
-only in their ids and arguments, so one captured message serves as the template for the others.
+Celery takes 100 microseconds to route and build a message. If only its own code runs for a call
+(`call_path`), and the options are plain data without a time, then the message depends on the call's id and
+arguments only in the body and in the headers `_VARIABLE`. One message is then the template for the next.
+The conditions are checked again before each message, because the caller's generator can change them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import marshal
+import struct
 import time
 from dataclasses import dataclass
-from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final
 
+import amqp
 import celery
 import celery.local
-import kombu
 from amqp.serialization import dumps as amqp_dumps
-from celery import signals, uuid
-from celery.app.routes import MapRoute
+from celery import uuid
 from kombu.compression import compress
 from kombu.serialization import dumps
 from kombu.transport.pyamqp import Channel
-from kombu.utils.encoding import str_to_bytes
-from kombu.utils.functional import maybe_evaluate
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.amqp.publishing import BaseProducer
+from clusterkit.runtime.compat.app import apps
+from clusterkit.runtime.compat.app.call_path import CallPath, is_library
+from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import message_size, size_limits
-from clusterkit.runtime.contract.headers import ORIGIN
-from clusterkit.runtime.core.publish import argsrepr
+from clusterkit.runtime.contract.headers import ORIGIN, SENT
+from clusterkit.runtime.core.publish import argsrepr, tracing
 from clusterkit.runtime.core.publish.pipeline import Message, target
 from clusterkit.runtime.core.publish.producer import CapturableAMQP, other_pool
 from clusterkit.runtime.errors import BadInputError
@@ -37,12 +40,14 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    import kombu
     from celery import Celery
 
-#: Seconds for which a template is reused, which bounds the error of its publish time, ETA and expiry.
-_MAX_AGE: Final = 0.05
-#: A template fits only ids that are as long as a UUID.
-_ID_LENGTH: Final = 36
+#: The headers and the property that can differ between the messages of a template.
+_VARIABLE: Final = frozenset({"id", "root_id", "argsrepr", "kwargsrepr", SENT, "correlation_id"})
+#: Characters that always fit in AMQP's short string of 255 bytes.
+_MAX_ID_LENGTH: Final = 63
+_LENGTH, _DOUBLE = struct.Struct(">I").pack, struct.Struct(">d").pack
 
 
 @dataclass(frozen=True)
@@ -58,25 +63,34 @@ class Captured:
     compression: str | None
     args_body: Any
 
-    def to_message(self, number: int) -> Message:
-        """Return this task message with its AMQP properties and body encoded as bytes, ready to publish.
+    def to_message(self, app: Celery, number: int) -> Message:
+        """Return this message of ``app`` with its AMQP properties and body as bytes, ready to publish.
 
         ``number`` is the task's position in a bulk submission. It identifies the task if publishing fails.
         """
+        content = self.content
         return Message(
             number,
-            self.content.properties.get("correlation_id", ""),  # a task-sent event has none
+            content.properties.get("correlation_id", ""),  # a task-sent event has none
             self.target,
-            confirms.encode_properties(self.content),
-            str_to_bytes(self.content.body),
-            self.priority,
-            notice=(self.content.headers, self.routing_key, self.args_body),
+            confirms.encode_properties(content),
+            _encoded(content.body, content.properties["content_encoding"]),
+            content.properties.get("priority") or 0,
+            notice=announcer.notice(
+                content.headers, self.routing_key, apps.registered_tasks(app), self.args_body
+            ),
         )
 
-    @property
-    def priority(self) -> int:
-        """The requested priority, or 0."""
-        return self.content.properties.get("priority") or 0
+
+def _encoded(body: Any, encoding: str) -> bytes:
+    """Return what py-amqp would write. A serializer may return text, or a buffer that it uses again."""
+    return body.encode(encoding) if isinstance(body, str) else bytes(body)
+
+
+def check_size(message: Message, task: Any, largest: int) -> None:
+    """Raise `MessageTooLargeError` if the broker would close the connection because of ``message``."""
+    message_size.check(message.body, task, largest)
+    confirms.check_headers(message.head)
 
 
 class CapturingProducer(BaseProducer):
@@ -147,15 +161,30 @@ def captured(app: Celery) -> Iterator[list[Captured]]:
             next_step="pass the app to clusterkit.runtime.configure()",
         )
     pool = _OneProducer(app)
-    token = other_pool.set(pool)
+    other_pool.push(pool)
     try:
         yield pool.producer.captured
     finally:
-        other_pool.reset(token)
+        other_pool.pop()
+
+
+class _FirstOnly(CapturingProducer):
+    """Captures one message. An app's ``apply_async`` may send more with it, which are published at once."""
+
+    def __init__(self, app: Celery, connection: kombu.Connection) -> None:
+        super().__init__(connection)
+        self._app = app
+
+    def publish(self, body: Any, *args: Any, **options: Any) -> None:
+        if not self.captured:
+            super().publish(body, *args, **options)
+            return
+        with self._app.producer_or_acquire() as producer:  # type: ignore[attr-defined, unused-ignore]
+            producer.publish(body, *args, **options)
 
 
 class Maker:
-    """Builds messages for one task (or task name) and one set of ``apply_async`` options.
+    """Builds messages for one task (or task name) and one set of ``apply_async`` options, in one thread.
 
     ``origin`` is the value of their header `ORIGIN`, if they need one.
     """
@@ -172,160 +201,183 @@ class Maker:
             task = app.tasks.get(task.name) or internals.unwrap_proxy(task)  # type: ignore[union-attr, unused-ignore]
         self._app = app
         self._task = task
+        self._name = task if isinstance(task, str) else task.name
         self._options = dict(options)
         self._origin = origin
         self._connection = app.connection_for_write()
         self._largest = size_limits.largest(app)
-        self._check = internals.argument_check(task)
-        self._can_use_template = can_use_template(app, task)
         self._template: _Template | None = None
-        self._made_at = 0.0
+        #: False once a call has been unfit for a template. Celery then builds all further messages.
+        self._may_copy = True
         self.declare: list[Any] = []
 
-    def message(
-        self,
-        number: int,
-        task_id: str,
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-        group_index: int | None = None,
-    ) -> Message:
+    def message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
         """Return the message that ``apply_async(args, kwargs, task_id=task_id, ...)`` would send.
-
-        Pass ``group_index`` in every call or in none.
 
         Raises:
             TypeError: the arguments do not match the task's signature.
             kombu.exceptions.EncodeError: the arguments cannot be serialized.
             MessageTooLargeError: the message exceeds the broker's limit.
+            BadInputError: the task's own ``apply_async`` has not used the producer that it was given.
         """
-        if group_index is not None:
-            self._options["group_index"] = group_index
-        message = self._message(number, task_id, args, kwargs)
-        message_size.check(message.body, getattr(self._task, "name", self._task), self._largest)
+        message = self._message(number, task_id, args, dict(kwargs))
+        check_size(message, self._name, self._largest)
         return message
 
-    def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
-        if not self._can_use_template or len(task_id) != _ID_LENGTH or not task_id.isascii():
-            return self._capture(task_id, args, kwargs).to_message(number)
-        if self._check is not None:
-            self._check(*args, **kwargs)
-        template = self._template
-        now = time.monotonic()
-        if template is None or now - self._made_at > _MAX_AGE:
-            self._made_at = now
-            self._template = template = _Template(
-                self._app, self._capture(uuid(), args, kwargs), self._options
-            )
-        return template.message(number, task_id, args, kwargs, self._options.get("group_index"))
+    def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Message:
+        is_usual = type(args) in {tuple, list} and type(task_id) is str and 0 < len(task_id) <= _MAX_ID_LENGTH
+        if not (is_usual and self._may_copy):
+            return self._capture(task_id, args, kwargs).to_message(self._app, number)
+        if self._template and self._template.conditions.hold():
+            if check := internals.argument_check(self._task):
+                check(*args, **kwargs)
+            return self._template.message(number, task_id, args or (), kwargs)
+        self._template = None
+        conditions = _Conditions(self._app, self._task, self._options)
+        self._may_copy = conditions.allow_template()
+        first = self._capture(task_id, args, kwargs)
+        message = first.to_message(self._app, number)
+        if first.content.headers.get("eta") or first.content.headers.get("expires"):
+            self._may_copy = False  # the headers, the routing key or the expiration depend on the clock
+        if self._may_copy:
+            self._template = _Template(self._app, first, self._options, conditions)
+        return message
 
-    def _capture(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Captured:
-        producer = CapturingProducer(self._connection)
+    def _capture(self, task_id: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Captured:
+        producer = _FirstOnly(self._app, self._connection)
         options = {**self._options, "task_id": task_id, "producer": producer, "add_to_parent": False}
         if isinstance(self._task, str):
-            self._app.send_task(self._task, args, dict(kwargs), **options)
+            self._app.send_task(self._task, args, kwargs, **options)
         else:
-            self._task.apply_async(args, dict(kwargs), **options)  # type: ignore[arg-type, unused-ignore]
-        # A task-sent event, if enabled, is the second message.
-        captured = producer.captured[0]
+            self._task.apply_async(args, kwargs, **options)  # type: ignore[arg-type, unused-ignore]
+        if not producer.captured:
+            raise BadInputError(
+                f"cannot send {self._name} in bulk: its apply_async has dropped or postponed a call, or has"
+                " sent it with another producer",
+                next_step="call apply_async for each item",
+            )
+        (first,) = producer.captured
         if self._origin is not None:  # as an option, it would replace the headers of the task's route
-            captured.content.headers[ORIGIN] = self._origin
-        self.declare = captured.declare
-        return captured
-
-
-def can_use_template(app: Celery, task: celery.Task | str) -> bool:
-    """Return whether the messages of ``task`` can be built by copying one template message.
-
-    Copying is not possible if code must run for each call, such as a signal receiver or a router function.
-    """
-    watched = any(
-        signal.receivers
-        for signal in (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
-    )
-    if watched or app.conf.task_send_sent_event or app.conf.task_protocol != 2:  # noqa: PLR2004 - protocol version
-        return False
-    if not all(isinstance(maybe_evaluate(route), MapRoute) for route in app.amqp.routes):
-        return False
-    steps = [app.amqp.create_task_message, app.amqp.send_task_message, kombu.Producer.publish]
-    if not isinstance(task, str):
-        steps.append(task.shadow_name)
-    return not (
-        has_custom_call(app, task) or any(map(_is_custom, steps)) or internals.converts_arguments(task)
-    )
+            first.content.headers[ORIGIN] = self._origin
+        self.declare = first.declare
+        return first
 
 
 def has_custom_call(app: Celery, task: celery.Task | str) -> bool:
     """Return whether ``apply_async`` or ``send_task`` is overridden, wrapped or replaced for ``task``."""
     calls = (getattr(task, "apply_async", app.send_task), app.send_task, celery.Celery.send_task)
-    return any(map(_is_custom, calls))
+    return not all(map(is_library, calls))
 
 
-def _is_custom(method: Any) -> bool:
-    # A wrapper can copy `__module__`, and a proxy can pass `isinstance`.
-    function = method.__func__ if type(method) is MethodType else method
-    module = function.__globals__.get("__name__", "") if type(function) is FunctionType else ""
-    return not module.startswith(("celery.", "kombu.", "clusterkit."))
+class _Conditions:
+    """All that a message depends on, besides the call's id, its arguments and the clock."""
+
+    def __init__(self, app: Celery, task: celery.Task | str, options: Mapping[str, Any]) -> None:
+        self._app = app
+        self._options: Any = options
+        self._name: str = task if isinstance(task, str) else task.name
+        self._path = CallPath(app, apps.registered_tasks(app).get(task) if isinstance(task, str) else task)
+        self._encoded_options: bytes | None = None
+
+    def allow_template(self) -> bool:
+        """Return whether the next message can serve as a template."""
+        conf = self._app.conf
+        if (
+            self._name.startswith("celery.")  # the headers of `celery.map` and others describe the arguments
+            or conf.task_protocol != 2  # noqa: PLR2004 - protocol version
+            or conf.task_send_sent_event
+            or conf.task_always_eager
+            or tracing.is_on()
+            or not self._path.is_stock()
+        ):
+            return False
+        self._encoded_options = self._encode_options()
+        if self._encoded_options is None or "correlation_id" in self._options:
+            return False
+        defaults = [options or {} for options in self._path.defaults(self._name)]
+        headers = [options.get("headers") or () for options in (*defaults, self._options)]
+        return all(map(_VARIABLE.isdisjoint, [*defaults, *headers]))
+
+    def hold(self) -> bool:
+        """Return whether nothing has changed since `allow_template`."""
+        return (
+            self._path.is_unchanged()
+            and self._encode_options() == self._encoded_options
+            and not tracing.is_on()
+        )
+
+    def _encode_options(self) -> bytes | None:
+        # `marshal` takes only exact built-in types, and tells 1 from True. Version 2 ignores identity.
+        try:
+            return marshal.dumps((self._options, self._path.defaults(self._name)), 2)
+        except ValueError:
+            return None
 
 
 class _Template:
-    def __init__(self, app: Celery, captured: Captured, options: Mapping[str, Any]) -> None:
-        content = captured.content
-        headers = dict(content.properties["application_headers"])
-        self._target, self._priority = captured.target, captured.priority
-        self._serializer, self._compression = captured.serializer, captured.compression
-        self._headers = headers
-        self._routing_key = captured.routing_key
-        self._embed = captured.args_body[2]
-        self._args_text, self._kwargs_text = options.get("argsrepr"), options.get("kwargsrepr")
-        self._text_sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
+    """The encoded properties and headers of a message, with a gap for each value that varies."""
+
+    def __init__(
+        self, app: Celery, first: Captured, options: Mapping[str, Any], conditions: _Conditions
+    ) -> None:
+        self.conditions = conditions
+        self._first, self._tasks = first, apps.registered_tasks(app)
+        self._priority = first.content.properties.get("priority") or 0
+        self._sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
         self._levels = app.conf.get("task_repr_maxlevels", 3)
-        self._id: bytes = content.properties["correlation_id"].encode()
-        whole = confirms.encode_properties(content)
-        table = amqp_dumps("F", [headers])
-        self._before, self._after = whole.split(table)
-        marks = {"argsrepr": uuid(), "kwargsrepr": uuid()}
-        marked = amqp_dumps("F", [{**headers, **marks}])[4:]
-        self._first, rest = marked.split(_long_string(marks["argsrepr"]))
-        self._second, self._third = rest.split(_long_string(marks["kwargsrepr"]))
-        self._index: Any = options.get("group_index")
+        self._headers = headers = first.content.headers
+        is_own_root = not options.get("root_id") and headers["root_id"] == headers["id"]
+        self._ids = ("id", "root_id") if is_own_root else ("id",)
+        self._shown = [name for name in ("argsrepr", "kwargsrepr") if options.get(name) is None]
+        gaps = [name for name in headers if name in {*self._ids, *self._shown, SENT}]
+        marks = {name: uuid() for name in (*gaps, "correlation_id")}
+        marked = {**headers, **{name: marks[name] for name in gaps}}
+        properties = {"application_headers": marked, "correlation_id": marks["correlation_id"]}
+        head = confirms.encode_properties(amqp.Message(**{**first.content.properties, **properties}))
+        table = amqp_dumps("F", [marked])
+        self._before, after = head.split(table)
+        self._between, self._after = after.split(_short_string(marks["correlation_id"]))
+        self._gaps = gaps
+        self._table: bytes = table[4:].replace(b"%", b"%%")
+        for name in gaps:
+            self._table = self._table.replace(_field(marks[name]), b"%b")
 
-    def message(
-        self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], index: Any
-    ) -> Message:
-        first = self._first
-        if index != self._index:
-            first = first.replace(_index_field(self._index), _index_field(index), 1)
-        _, _, body = dumps((args, kwargs, self._embed), serializer=self._serializer)
-        if self._compression:
-            body, _ = compress(body, self._compression)
-        args_text = self._args_text or self._text(args, self._text_sizes[0])
-        kwargs_text = self._kwargs_text or self._text(kwargs, self._text_sizes[1])
-        table = b"".join(
-            (
-                first,
-                _long_string(args_text),
-                self._second,
-                _long_string(kwargs_text),
-                self._third,
-            )
+    def message(self, number: int, task_id: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Message:
+        """Return a message. The app's ``__repr__`` methods and its serializer run in Celery's order."""
+        first, headers = self._first, self._headers.copy()
+        for name in self._ids:
+            headers[name] = task_id
+        if "argsrepr" in self._shown:
+            headers["argsrepr"] = argsrepr.text(args, self._sizes[0], self._levels)
+        if "kwargsrepr" in self._shown:
+            headers["kwargsrepr"] = argsrepr.text(kwargs, self._sizes[1], self._levels)
+        if SENT in headers:
+            headers[SENT] = time.time()
+        content = (args, kwargs, first.args_body[2])
+        _, encoding, body = dumps(content, serializer=first.serializer)
+        if first.compression:
+            body, _ = compress(body, first.compression)
+        table = self._table % tuple([_field(headers[name]) for name in self._gaps])
+        parts = (self._before, _LENGTH(len(table)), table, self._between, _short_string(task_id), self._after)
+        notice = announcer.notice(headers, first.routing_key, self._tasks, content)
+        return Message(
+            number,
+            task_id,
+            first.target,
+            b"".join(parts),
+            _encoded(body, encoding),
+            self._priority,
+            notice=notice,
         )
-        head = b"".join((self._before, len(table).to_bytes(4, "big"), table, self._after))
-        head = head.replace(self._id, task_id.encode())
-        headers = {**self._headers, "id": task_id, "argsrepr": args_text, "kwargsrepr": kwargs_text}
-        if headers["root_id"] == self._headers["id"]:
-            headers["root_id"] = task_id
-        notice = (headers, self._routing_key, (args, kwargs, self._embed))
-        return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority, notice=notice)
-
-    def _text(self, value: Any, longest: int) -> str:
-        return argsrepr.text(value, longest, self._levels)
 
 
-def _index_field(index: int) -> bytes:
-    return b"\x0bgroup_indexI" + index.to_bytes(4, "big")
+def _field(value: str | float) -> bytes:
+    if type(value) is float:
+        return b"d" + _DOUBLE(value)
+    data = str(value).encode("utf-8", "surrogatepass")
+    return b"S" + _LENGTH(len(data)) + data
 
 
-def _long_string(text: str) -> bytes:
+def _short_string(text: str) -> bytes:
     data = text.encode("utf-8", "surrogatepass")
-    return b"S" + len(data).to_bytes(4, "big") + data
+    return b"%c%b" % (len(data), data)

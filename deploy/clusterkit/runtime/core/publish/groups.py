@@ -1,9 +1,9 @@
 """Sends the members of a group, a chord's header or chunks through a `Pipeline`.
 
 The wait for the confirms moves to the end of the group. The pipeline uses a second channel on the connection
-of Celery's pooled producer. Celery builds each message, so signals, routers and stamps work as for a single
-call. Only if no code of the app would run for it, a member that differs from the previous ones just in its
-id and arguments is copied from a template (`Maker`).
+of Celery's pooled producer. Celery builds and serializes each message, so signals, routers, stamps and
+overridden methods work as for a single call. Copying similar members from a template would halve the
+sender's CPU time, but the app's code can run between any two members.
 
 Members are never read ahead, because their generator may block.
 """
@@ -11,23 +11,19 @@ Members are never read ahead, because their generator may block.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-import celery
 from amqp.exceptions import ChannelError
 from celery.exceptions import SoftTimeLimitExceeded
 
-from clusterkit.runtime.compat import internals, versions
-from clusterkit.runtime.contract import message_size, size_limits
-from clusterkit.runtime.core.config import task_keys
-from clusterkit.runtime.core.publish import tracing
+from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compat.app import call_path
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.core.publish.deadline import MAX_NODE_TIMEOUT
-from clusterkit.runtime.core.publish.frames import CapturingProducer, Maker, can_use_template, has_custom_call
+from clusterkit.runtime.core.publish.frames import CapturingProducer, check_size, has_custom_call
 from clusterkit.runtime.core.publish.pipeline import FULL, WINDOW, Message, Pipeline
-from clusterkit.runtime.core.publish.producer import AMQP, Producer, in_group
+from clusterkit.runtime.core.publish.producer import Producer, in_group
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -37,11 +33,6 @@ if TYPE_CHECKING:
 
 #: The ranges of positions that an error's note lists.
 _MAX_RANGES: Final = 8
-#: The length of a run of similar members from which a template saves more time than it costs.
-_MIN_RUN: Final = 5
-#: The headers that differ between the copies of a template. A member that sets one itself is not copied.
-_OWN_HEADERS: Final = frozenset({"id", "group_index", "argsrepr", "kwargsrepr"})
-_SCALARS: Final = frozenset({str, int, float, bool, datetime})
 
 
 def send(
@@ -53,20 +44,20 @@ def send(
     for the members that will run and for those that may run, perhaps in part. No other member was sent.
     """
     app = app.amqp.app  # instead of a proxy
-    outer: _Group | None = in_group.get()
+    outer: _Group | None = in_group.top
     with app.producer_or_acquire(producer) as acquired:  # type: ignore[attr-defined, unused-ignore]
         is_nested = outer is not None and outer.app is app
         if is_nested or not _can_pipeline(acquired):
             return list(apply(_outside(members), acquired))
         group = _Group(app, acquired)
-        token = in_group.set(group)
+        in_group.push(group)
         try:
             group.run(apply(group.noting(_outside(members)), acquired))
         except BaseException as error:
             group.describe(error)
             raise
         finally:
-            in_group.reset(token)
+            in_group.pop()
         return group.results
 
 
@@ -76,11 +67,11 @@ def _can_pipeline(producer: Any) -> bool:
 
 def _suspended(call: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
     """Return the value of ``call``, whose messages do not belong to the current group."""
-    token = in_group.set(None)
+    in_group.push(None)
     try:
         return call(*args, **options)
     finally:
-        in_group.reset(token)
+        in_group.pop()
 
 
 def _outside(members: Iterable[Any]) -> Iterator[Any]:
@@ -94,32 +85,6 @@ def _uses_default_retries(app: Celery, options: Mapping[str, Any]) -> bool:
     """Return whether a call with ``options`` retries a failed publish for as long as any other call."""
     retry = options.get("retry")
     return bool(app.conf.task_publish_retry if retry is None else retry) and not options.get("timeout")
-
-
-def _may_copy(app: Any, task: Any, options: Mapping[str, Any]) -> bool:
-    """Return whether no code but Celery's and clusterkit's would see a call of ``task``, a task or a name."""
-    return (
-        (isinstance(task, str) or task.app is app)
-        and type(app.amqp) is AMQP
-        and not (tracing.is_on() or options.get("chain") or options.get("connection"))
-        and getattr(task, "name", task) not in task_keys.MAPS
-        and _OWN_HEADERS.isdisjoint(options.get("headers") or ())
-        and _uses_default_retries(app, options)
-        and can_use_template(app, task)
-    )
-
-
-def _is_same(first: Any, other: Any) -> bool:
-    """Return whether two values are certain to be serialized alike. With `==`, 1 would pass for True."""
-    if first is other:
-        return True
-    if type(first) is not type(other):
-        return False
-    if isinstance(first, dict):
-        return [*first] == [*other] and all(map(_is_same, first.values(), other.values()))
-    if isinstance(first, list | tuple):
-        return len(first) == len(other) and all(map(_is_same, first, other))
-    return type(first) in _SCALARS and first == other
 
 
 class _Group(CapturingProducer):
@@ -140,53 +105,16 @@ class _Group(CapturingProducer):
         self._unconfirmed: set[int] = set()
         #: The position of the last member of which a message may have reached the broker.
         self._last = -1
-        #: The task and options of the latest members, their number, and the maker of their messages.
-        self._kind: tuple[Any, dict[str, Any]] = (None, {})
-        self._run = 0
-        self._maker: Maker | None = None
 
     def noting(self, members: Iterable[Any]) -> Iterator[Any]:
         """Yield Celery's ``(signature, result, group id)`` of each member, and keep the result."""
         try:
             for member in members:
-                signature, result, _ = member
-                self._prepared.append(result)
-                if type(signature) is celery.Signature:
-                    call = functools.partial(self._call, *self._target_of(signature))
-                    internals.redirect_call(signature, call)
+                self._prepared.append(member[1])
                 yield member
         except Exception:  # Celery takes the next member after it has sent one, and before it yields that one
             self.results = self._prepared[: self._last + 1]
             raise
-
-    def _target_of(self, signature: Any) -> tuple[Any, Callable[..., Any]]:
-        """Return the task of ``signature``, or its name (None in another app), and the call that sends it."""
-        try:
-            return signature.type, signature.type.apply_async
-        except KeyError:
-            is_own = signature.app.amqp is self.app.amqp  # either app may be a proxy
-            call = functools.partial(signature.app.send_task, signature.task)
-            return signature.task if is_own else None, call
-
-    def _call(self, task: Any, call: Callable[..., Any], args: Any, kwargs: Any, /, **options: Any) -> None:
-        common = {**options}
-        task_id, index = common.pop("task_id", None), common.pop("group_index", None)
-        del common["producer"]
-        if not _is_same((task, common), self._kind):
-            self._kind, self._run, self._maker = (task, common), 0, None
-        self._run += 1
-        if self._run == _MIN_RUN and task is not None and _may_copy(self.app, task, common):
-            self._maker = Maker(self.app, task, common)
-        if self._maker is None or type(task_id) is not str or type(index) is not int:
-            call(args, kwargs, **options)
-            return
-        message = _suspended(self._maker.message, len(self.results), task_id, args or (), kwargs or {}, index)
-        self._write(message, self._maker.declare)
-        if versions.NEEDS_BACKPORTS:
-            # These versions notify one result per id. `send_task` displaces an earlier one, such as that of
-            # `freeze`, when its own is garbage collected.
-            result = self._prepared[message.number]
-            result.backend.remove_pending_result(result)
 
     def run(self, results: Iterable[Any]) -> None:
         """Send the members by iterating over their ``results``, and wait for the confirms."""
@@ -228,10 +156,12 @@ class _Group(CapturingProducer):
     def _producer_for(self, producer: Any, name: str, options: Mapping[str, Any]) -> Any:
         """Return the producer for a message of task ``name``, instead of ``producer``.
 
-        A call with its own handling of publish errors keeps ``producer``, which waits for the confirm.
+        A call keeps ``producer``, which waits for the confirm, if the app may handle publish errors itself,
+        or has replaced a method that the pipeline would bypass.
         """
         if (
             not has_custom_call(self.app, self.app.tasks.get(name, name))
+            and call_path.has_stock_publish()
             and getattr(producer, "is_pooled", False)
             and _uses_default_retries(self.app, options)
         ):
@@ -245,16 +175,14 @@ class _Group(CapturingProducer):
         """Write a serialized message to the broker, without waiting for its confirm."""
         super().send(body, *args)
         captured = self.captured.pop()
-        message_size.check(body, args[3].get("task"), size_limits.largest(self.app))
-        self._write(captured.to_message(len(self.results)), captured.declare)
-
-    def _write(self, message: Message, declare: list[Any]) -> None:
+        message = captured.to_message(self.app, len(self.results))
+        check_size(message, captured.content.headers.get("task"), size_limits.largest(self.app))
         self._raise_if_stopped()
         if self._pipeline is None:
             self._pipeline = self._borrow()
         self._last = message.number
         try:
-            self._pipeline.declare(declare)
+            self._pipeline.declare(captured.declare)
             self._pipeline.send(message, more=True)
         except BaseException as error:  # noqa: BLE001 - raised by the next line
             self._failure = error

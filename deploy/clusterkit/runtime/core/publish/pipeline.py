@@ -23,7 +23,7 @@ from amqp.serialization import dumps
 from celery.utils.log import get_logger
 from kombu.common import maybe_declare
 
-from clusterkit.runtime.compat.app import apps
+from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.publish import connecting, priorities, refusals
@@ -83,8 +83,8 @@ class Message:
     priority: int = 0
     #: The monotonic time from which a nack is final; 0 until the first nack.
     give_up_at: float = 0.0
-    #: The headers, the routing key and the arguments, with which the task is announced once it is confirmed.
-    notice: tuple[dict[str, Any], str, Any] | None = None
+    #: The event that announces the task once it is confirmed. By then, its arguments may have been changed.
+    notice: dict[str, Any] | None = None
 
 
 class Outcomes(Protocol):
@@ -351,9 +351,7 @@ class Pipeline:
                 if reason is None:
                     self._outcomes.confirmed(message)
                     if message.notice:
-                        headers, routing_key, body = message.notice
-                        tasks = apps.registered_tasks(self._app)
-                        announcer.task_sent(self._connection, headers, routing_key, tasks, body)
+                        announcer.send(self._connection, "task-sent", message.id, message.notice)
                 else:
                     self._outcomes.refused(message, reason)
             except BaseException as error:  # noqa: BLE001 - raised below
@@ -394,6 +392,7 @@ class Pipeline:
             self._is_corked = on
 
     def _write(self, message: Message, may_wait: bool = False) -> None:  # noqa: FBT001, FBT002
+        confirms.check_headers(message.head, self._amqp.frame_max)
         self._tag += 1
         # Recorded before the write, so that a partial write is resent.
         self._pending[self._tag] = message

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import functools
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 import celery.app.amqp
 from amqp.exceptions import AccessRefused
 from celery.app.routes import MapRoute
+from celery.utils.threads import LocalStack
 
 from clusterkit.runtime.compat.amqp import delays
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.publishing import BaseAMQP, BaseProducer
-from clusterkit.runtime.compat.app import apps
+from clusterkit.runtime.compat.app import apps, call_path
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import hidden_arguments, message_size, priority_order, publish_ids
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT, Headers, extended
+from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.builtin import attachments
 from clusterkit.runtime.core.config import task_keys
@@ -30,10 +30,12 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
 
-#: Overrides the producer pool in the current context (`frames.captured`).
-other_pool: Final[ContextVar[Any]] = ContextVar("other_pool", default=None)
-#: The group whose members are being sent in the current context (`groups.send`).
-in_group: Final[ContextVar[Any]] = ContextVar("in_group", default=None)
+# These belong to a thread or greenlet. A context variable would outlive its block in each copy of the
+# context, such as that of an asyncio task, whose messages would then never be confirmed or sent.
+#: Overrides the producer pool (`frames.captured`).
+other_pool: Final[Any] = LocalStack()
+#: The group whose members are being sent (`groups.send`).
+in_group: Final[Any] = LocalStack()
 
 
 class Producer(TimedProducer, BaseProducer):
@@ -53,10 +55,6 @@ class Producer(TimedProducer, BaseProducer):
 
     def publish(self, body: Any, *args: Any, **options: Any) -> Any:
         """Publish ``body`` as `TimedProducer` does, or raise `MessageTooLargeError` and send nothing."""
-        if options.get("expiration") is not None and ENTRY in (options.get("headers") or ()):
-            # The broker would keep each expired periodic run as a dead letter, although the next run
-            # replaces it. A worker discards it, because it has the header `expires`.
-            del options["expiration"]
         with server_waits.request():
             return super().publish(body, *args, **options)
 
@@ -106,7 +104,7 @@ class CapturableAMQP(celery.app.amqp.AMQP):
     @property
     def producer_pool(self) -> Any:
         """Celery's producer pool or, inside a `frames.captured` block, a pool that collects messages."""
-        return other_pool.get() or super().producer_pool
+        return other_pool.top or super().producer_pool
 
 
 class _MandatoryRouter(Router):
@@ -140,8 +138,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
     @property
     def producer_pool(self) -> Any:
         """The app's producer pool, or its substitute inside `frames.captured` or while a group is sent."""
-        group = in_group.get()
-        return other_pool.get() or (group if group and group.app is self.app else self.own_producer_pool())
+        group = in_group.top
+        return other_pool.top or (group if group and group.app is self.app else self.own_producer_pool())
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
         """Return a task router that resolves every route to a queue name."""
@@ -166,11 +164,12 @@ class AMQP(CapturableAMQP, BaseAMQP):
             for field in ("args", "kwargs"):
                 if options.get(f"{field}repr") is None:
                     options[f"{field}repr"] = hidden_arguments.text(self.app, running.request, field)
-        levels = self.app.conf.get("task_repr_maxlevels", 3)
-        if options.get("argsrepr") is None:
-            options["argsrepr"] = argsrepr.text(args or (), self.argsrepr_maxsize, levels)
-        if options.get("kwargsrepr") is None:
-            options["kwargsrepr"] = argsrepr.text(kwargs or {}, self.kwargsrepr_maxsize, levels)
+        if type(args) in {tuple, list} and type(kwargs or {}) is dict and call_path.has_stock_argsrepr():
+            levels = self.app.conf.get("task_repr_maxlevels", 3)
+            if options.get("argsrepr") is None:
+                options["argsrepr"] = argsrepr.text(args or (), self.argsrepr_maxsize, levels)
+            if options.get("kwargsrepr") is None:
+                options["kwargsrepr"] = argsrepr.text(kwargs or {}, self.kwargsrepr_maxsize, levels)
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
@@ -211,7 +210,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):
-                    if (group := in_group.get()) is not None:
+                    if (group := in_group.top) is not None:
                         return group.send_with(send, self.app, producer, name, message, options)
                     confirm = retries.expect(name, message.properties.get("correlation_id"))
                     sent = send(producer, name, message, **options)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import itertools
 import json
 import logging
+import os
+import random
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -16,19 +19,20 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from amqp import ChannelError
+from amqp import Channel, ChannelError
 from celery import Celery, Task, chain, chord, group, signals
 from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError
-from kombu import Producer
+from kombu import Producer, serialization
 from kombu.exceptions import EncodeError
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.configuration import join
-from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.contract.headers import ENTRY, SENT
 from clusterkit.runtime.contract.queues import EXCHANGE
-from clusterkit.runtime.core.publish import frames, pipeline
+from clusterkit.runtime.core.publish import pipeline
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 from tests.support.clusters.faults import OF_A_PUBLISH, Faults, of
@@ -36,7 +40,6 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 
 LIVE = {"queues": {"default": {}, "cpu": {}, "io": {"max_length": 10}}}
-#: More than the members that are sent before a template is used.
 SIZE = 12
 LATER = datetime.now(UTC) + timedelta(days=1)
 
@@ -88,7 +91,24 @@ def stamped(canvas: Any) -> Any:
     return canvas
 
 
+def generated(app: Any) -> Iterator[Any]:
+    """Yield seeded runs of similar members, and change the objects that they share in between."""
+    choose = random.Random(os.environ.get("TEST_SEED", "0")).choice  # noqa: S311 - test data
+    values = [1, 1.0, True, 0.0, -0.0, "", "Größe", None, [1], {"a": 1}]
+    headers, shared, link = dict[str, Any](), list[Any](), app.tasks["other"].s([])
+    options = [
+        *({}, {"headers": headers}, {"link": link}, {"argsrepr": ""}, {"serializer": "latin"}),
+        *({"expires": LATER, "headers": {ENTRY: "nightly"}}, {"priority": 3}, {"tenant": shared}),
+    ]
+    for chosen in options * 2:
+        for _ in range(SIZE):
+            headers["tenant"] = choose(values)
+            shared[:] = link.args[0][:] = [choose(values)]
+            yield app.tasks["one"].s(choose([shared, *values])).set(**chosen)
+
+
 CANVASES: dict[str, Callable[[Any], Any]] = {
+    "generated": lambda app: group(generated(app)),
     "plain": lambda app: group(members(app)),
     "generator": lambda app: group(member for member in members(app)),
     "by name": lambda app: group(app.signature("elsewhere", (n,), {"é": [n]}) for n in range(SIZE)),
@@ -111,13 +131,20 @@ CANVASES: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("name", CANVASES)
-def test_sends_the_same_messages_as_celerys_loop(faults: Faults, app: Any, name: str) -> None:
+def test_sends_the_same_messages_as_celerys_loop(
+    faults: Faults, app: Any, name: str, request: pytest.FixtureRequest
+) -> None:
+    serialization.register(
+        "latin", functools.partial(json.dumps, ensure_ascii=False), None, "text/x", "latin-1"
+    )
+    request.addfinalizer(functools.partial(serialization.unregister, "latin"))
+
     def sent() -> list[str]:
         CANVASES[name](app).apply_async()
         found = [message for queue in ("default", "cpu") for message in taken(faults, queue)]
         for message in found:
             assert message.headers.pop(SENT)
-            message.properties.pop("expiration", None)
+            message.properties["expiration"] = "expiration" in message.properties
         return anonymous([repr((message.properties, message.body)) for message in found])
 
     pipelined = sent()
@@ -133,14 +160,41 @@ def anonymous(texts: list[str]) -> list[str]:
     return [pattern.sub(lambda match: seen.setdefault(match[0], f"<{len(seen)}>"), text) for text in texts]
 
 
-def test_similar_members_are_copied_from_a_template(
-    faults: Faults, app: Any, monkeypatch: pytest.MonkeyPatch
+def test_a_task_is_announced_with_the_arguments_that_were_sent(
+    app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frames, "_MAX_AGE", WAIT_TIMEOUT)
-    built = app.amqp.router.route = mock.Mock(wraps=app.amqp.router.route)
-    chord(members(app, 100), app.tasks["other"].s()).delay()
-    assert 0 < built.call_count < SIZE
-    assert numbers(faults) == [*range(100)]
+    def reusing() -> Iterator[Any]:
+        row: dict[str, Any] = {}
+        for number in range(SIZE):
+            row.update(number=number, password=f"password-{number}")
+            yield (row,)
+
+    events: list[Any] = []
+    monkeypatch.setattr(announcer, "send", lambda *event: events.append(event[-1]["args"]))
+    submit_many(app.tasks["one"], reusing())
+    for args in reusing():
+        app.tasks["one"].apply_async(args)
+    assert events[:SIZE] == events[SIZE:]
+    assert len({*events}) == SIZE
+
+
+def test_a_context_that_was_copied_during_a_group_sends_confirmed_calls(faults: Faults, app: Any) -> None:
+    contexts = []
+    app.conf.task_routes = [lambda *_, **__: contexts.append(contextvars.copy_context())]
+    group(members(app, 2)).delay()
+    with faults.missing_route(EXCHANGE), pytest.raises(ChannelError, match="NO_ROUTE"):
+        contexts[0].run(app.tasks["other"].delay)
+
+
+@pytest.mark.parametrize("owner", [Producer, Channel])
+def test_a_group_does_not_bypass_a_replaced_method_of_kombu_or_py_amqp(
+    faults: Faults, app: Any, owner: Any
+) -> None:
+    name = "_publish" if owner is Producer else "_basic_publish"
+    app.tasks["one"].delay(-1)  # a channel's first message always goes through py-amqp
+    with mock.patch.object(owner, name, autospec=True, side_effect=getattr(owner, name)) as replaced:
+        group(members(app)).delay()
+    assert (replaced.call_count, numbers(faults)) == (SIZE, [*range(-1, SIZE)])
 
 
 def test_waits_only_for_the_last_confirm_and_reuses_its_channel(faults: Faults, app: Any) -> None:
@@ -278,13 +332,19 @@ def test_resends_the_unconfirmed_members_after_a_lost_connection(faults: Faults,
 
 @pytest.mark.parametrize("position", [2, SIZE - 1])
 @pytest.mark.parametrize(
-    ("bad", "kind"), [(object(), EncodeError), ("x" * 2**24, MessageTooLargeError)], ids="ab"
+    ("bad", "header", "kind"),
+    [
+        (object(), "", EncodeError),
+        ("x" * 2**24, "", MessageTooLargeError),
+        (1, "x" * 2**17, MessageTooLargeError),
+    ],
+    ids="abc",
 )
-def test_a_bad_member_leaves_the_earlier_ones_confirmed(
-    faults: Faults, app: Any, position: int, bad: Any, kind: type[Exception]
+def test_a_bad_member_leaves_the_earlier_ones_confirmed(  # noqa: PLR0913, PLR0917
+    faults: Faults, app: Any, position: int, bad: Any, header: str, kind: type[Exception]
 ) -> None:
     signatures = members(app)
-    signatures[position] = app.tasks["one"].s(bad)
+    signatures[position] = app.tasks["one"].s(bad).set(headers={"note": header})
     with pytest.raises(kind) as raised:
         group(signatures).delay()
     error: Any = raised.value

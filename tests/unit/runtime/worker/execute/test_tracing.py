@@ -119,9 +119,11 @@ def test_published_messages_carry_the_current_trace(node: Node, spans: InMemoryS
     ]
 
 
-def test_templated_messages_carry_the_current_trace(node: Node, spans: InMemorySpanExporter) -> None:
+def test_bulk_messages_carry_the_current_trace(node: Node, spans: InMemorySpanExporter) -> None:
+    spans.clear()
     maker = frames.Maker(node.app, node.app.tasks["unit.divide"], {})
     with trace.get_tracer("unit").start_as_current_span("a web request") as request:
         heads = [maker.message(number, str(uuid.uuid4()), (1,), {}).head for number in range(3)]
     trace_id = f"{request.get_span_context().trace_id:032x}".encode()
     assert [head.count(trace_id) for head in heads] == [1, 1, 1]
+    assert len(spans.get_finished_spans()) == len(heads) + 1, "each message has its own span"
