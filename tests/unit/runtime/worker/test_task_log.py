@@ -6,6 +6,7 @@ import io
 import logging
 import re
 import time
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from kombu import Message
 
 from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.worker.execute import log_lines
 
 #: Celery's default format, and one with the source location.
 FORMATS = (
@@ -64,14 +66,17 @@ class Log:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, form: str) -> None:
         self.handler = logging.StreamHandler(io.StringIO())
         self.handler.setFormatter(ColorFormatter(form, use_color=False))
+        # As a worker wraps it when its first task starts.
+        monkeypatch.setattr(
+            self.handler, "format", partial(log_lines._format, self.handler, self.handler.format)
+        )
         self.made = 0
-        make = self.handler.format
 
-        def format_(record: logging.LogRecord) -> str:
+        def convert(seconds: float) -> time.struct_time:
             self.made += 1
-            return make(record)
+            return time.localtime(seconds)
 
-        monkeypatch.setattr(self.handler, "format", format_)
+        monkeypatch.setattr(self.handler.formatter, "converter", convert)
         monkeypatch.setattr(
             trace.logger, "handlers", [logging.NullHandler(), self.handler]
         )  # as Celery configures it
@@ -126,15 +131,21 @@ def test_additional_log_handlers_receive_every_record(
     assert {record.funcName for record in caplog.records} == {"info"}
 
 
-def test_logging_instrumentation_sees_every_record(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(logging.Logger, "callHandlers"), (logging.StreamHandler, "emit"), (logging.Formatter, "format")],
+)
+def test_logging_instrumentation_sees_every_record(
+    monkeypatch: pytest.MonkeyPatch, owner: type, name: str
+) -> None:
     log = Log(monkeypatch, FORMATS[0])
     seen: list[logging.LogRecord] = []
     task_log.patch_task_log()
-    usual = logging.Logger.callHandlers
+    usual = getattr(owner, name)
 
-    def watch(logger: logging.Logger, record: logging.LogRecord) -> None:
+    def watch(self: Any, record: logging.LogRecord) -> Any:
         seen.append(record)
-        usual(logger, record)
+        return usual(self, record)
 
-    monkeypatch.setattr(logging.Logger, "callHandlers", watch)
+    monkeypatch.setattr(owner, name, watch)
     assert len(log.lines(3)) == len(seen) == 3

@@ -16,13 +16,13 @@ import os
 import re
 import sys
 import time
-from types import FunctionType
 from typing import Any, Final
 
 from celery.app import trace
 from celery.utils.log import ColorFormatter
 from celery.worker import strategy
 
+from clusterkit.runtime.compat.app.call_path import is_library
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
 
@@ -178,7 +178,7 @@ def _template(logger: logging.Logger, second: int) -> _Template | None:
         and formatter._fmt.endswith("%(message)s")
         and _TEMPLATE_FIELDS.issuperset(_FIELD.findall(formatter._fmt))
     )
-    if not is_plain or logger.filters or handler.filters or _is_instrumented(type(logger)):
+    if not is_plain or logger.filters or handler.filters or _is_instrumented(logger, handler):
         return None
     record = logger.makeRecord(logger.name, logging.INFO, "", 0, "", (), None)
     record.created, record.msecs = second, _MILLISECONDS
@@ -186,7 +186,14 @@ def _template(logger: logging.Logger, second: int) -> _Template | None:
     return (handler, f"{before},", after) if milliseconds else None
 
 
-def _is_instrumented(logger_class: type[logging.Logger]) -> bool:
-    methods = [getattr(logger_class, name) for name in ("makeRecord", "handle", "callHandlers")]
-    original = all(type(each) is FunctionType and each.__globals__ is vars(logging) for each in methods)
-    return not original or logging.getLogRecordFactory() is not logging.LogRecord
+def _is_instrumented(logger: logging.Logger, handler: Any) -> bool:
+    """Return whether the app has replaced any method that `logging` would call for a line."""
+    formatter, format_record = handler.formatter, handler.format
+    if type(format_record) is functools.partial and is_library(format_record.func):
+        format_record = format_record.args[-1]  # `log_lines` wraps the method, but ignores these lines
+    methods = (
+        *(logger.makeRecord, logger.handle, logger.filter, logger.callHandlers, logging.LogRecord.getMessage),
+        *(handler.handle, handler.filter, handler.emit, format_record, handler.flush),
+        *(formatter.format, formatter.formatMessage, formatter.formatTime, logging.Formatter.format),
+    )
+    return not all(map(is_library, methods)) or logging.getLogRecordFactory() is not logging.LogRecord
