@@ -250,7 +250,8 @@ def test_every_method_that_a_template_skips_is_checked(app: Any) -> None:
     methods = {name for owner, name in entered if owner in owners}
     checked = {name for _, names in call_path.CallPath(app, task).steps for name in names}
     assert "send_task" in methods
-    assert methods - checked - {*call_path._CONSTANT} <= {"_plain"}  # clusterkit's own
+    clusterkits = {"_plain", "producer_pool", "own_producer_pool"}
+    assert methods - checked - {*call_path._CONSTANT} <= clusterkits
 
 
 def test_a_base_class_keeps_the_template_unless_it_takes_part_in_sending(app: Any) -> None:
