@@ -264,11 +264,11 @@ def submit_many(  # noqa: PLR0913
     are resent to the next broker. A task may then run twice with the same id. Unlike `apply_async`, this
     function does not subscribe to results, or record the tasks as children of a calling task.
 
-    Sending is ten times slower if the app has a `before_task_publish` or `after_task_publish` receiver,
-    a router function or a custom `apply_async`, because Celery must then build each
-    message. Both signals fire before the broker confirms. An app that is not connected to a cluster may
-    be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item,
-    and keeps no record of a job.
+    Sending is several times slower if Celery must build each message: with a receiver of a publish signal,
+    a router function, tracing or a custom `apply_async`, and with the options `countdown`, `eta`, `expires`
+    and `link`. The signals fire before the broker confirms. An app that is not connected to a cluster
+    may be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each
+    item, and keeps no record of a job.
 
     A job also compares the headers and arguments that a signal receiver or a base class adds, except the
     current time and the task's id. For that, a resumed job builds its first item's message without sending

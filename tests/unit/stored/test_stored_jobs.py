@@ -34,7 +34,7 @@ def test_opens_the_job(store):
 def test_a_later_release_computes_the_same_context():
     link = Signature("shop.notify", ["tea"], options={"task_id": "any", "queue": "mail"})
     notice = {"id": "1", "tenant": "acme"}, "default", (("tea",), {}, {"callbacks": [link], "chain": None})
-    message = Message(0, "1", b"", b"", b"", notice=notice)
+    message = Message(0, "1", b"", b"", b"", source=notice)
     assert job_context.of(message, {"time_limit": 5}, (("tea",), {}), 0) == {
         "queue": "1080a60800d9e5bddc69f51489c636a7",
         "set of added arguments": "8ac7013cbde6653282485bd35d0b6806",

@@ -79,6 +79,7 @@ class Captured:
             notice=announcer.notice(
                 content.headers, self.routing_key, apps.registered_tasks(app), self.args_body
             ),
+            source=(content.headers, self.routing_key, self.args_body),
         )
 
 

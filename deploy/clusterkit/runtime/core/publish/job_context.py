@@ -72,7 +72,7 @@ def unsent(app: Celery, task: Any, options: Mapping[str, Any], call: Call) -> Me
             "cannot compare the job with its record, because apply_async sends no message for its first item",
             next_step="submit the task by its name, or pass restart=True to run all items again",
         )
-    return producer.captured[0].to_message(0)
+    return producer.captured[0].to_message(app, 0)
 
 
 def of(message: Message, options: Mapping[str, Any], call: Call, built_from: float) -> dict[str, str]:
@@ -90,7 +90,7 @@ def of(message: Message, options: Mapping[str, Any], call: Call, built_from: flo
             if not (_is_time(value, built_from) or (isinstance(value, str) and value == message.id))
         }
 
-    headers, routing_key, body = message.notice or ({}, "", ((), {}, {}))
+    headers, routing_key, body = message.source
     args, kwargs, links = (body["args"], body["kwargs"], body) if isinstance(body, dict) else body
     own = steady(of_message(headers, options), options.get("headers") or {})
     parts = {

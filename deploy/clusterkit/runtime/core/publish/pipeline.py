@@ -85,6 +85,8 @@ class Message:
     give_up_at: float = 0.0
     #: The event that announces the task once it is confirmed. By then, its arguments may have been changed.
     notice: dict[str, Any] | None = None
+    #: The headers, the routing key and the unserialized body, unless the message is a copy of a template.
+    source: Any = None
 
 
 class Outcomes(Protocol):
