@@ -136,7 +136,7 @@ def mark_each_start(*, is_green: bool) -> None:
     # With eventlet, `check_output` uses a second copy of the module.
     run = getattr(subprocess.check_output, "__globals__", {}).get("run", subprocess.run)
     for popen in {subprocess.Popen, getattr(run, "__globals__", {}).get("Popen", subprocess.Popen)}:
-        popen.__init__ = marking(popen.__init__)
+        popen.__init__ = marking(popen.__init__)  # type: ignore[method-assign]
     os.register_at_fork(before=_current_number, after_in_child=after_fork)
 
 
