@@ -166,7 +166,7 @@ def test_a_task_is_announced_with_the_arguments_that_were_sent(
     def reusing() -> Iterator[Any]:
         row: dict[str, Any] = {}
         for number in range(SIZE):
-            row.update(number=number, password=f"password-{number}")
+            row.update(number=number, password=f"s3cret-{number}-pw", note=f"has s3cret-{number}-pw")
             yield (row,)
 
     events: list[Any] = []
