@@ -1,8 +1,9 @@
-"""Nested workflows on real workers, against the reference model of `tests.support.checks.workflows`."""
+"""Generated programs on real workers: beside stock Celery, and under kills against a reference model."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import random
 import time
@@ -16,10 +17,12 @@ from celery import Celery
 
 from clusterkit.ops.remote import session
 from tests.support.checks import workflows
-from tests.support.clusters import everypool
+from tests.support.clusters import everypool, livecluster
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, eventually, kill
+from tests.support.stock import differences, programs
+from tests.support.stock.sidebyside import Kit, Side, documented
 
 LIVE = everypool.LIVE
 pytestmark = [pytest.mark.alone, pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")]
@@ -155,3 +158,59 @@ def test_no_generated_workflow_is_stuck_or_wrong_under_kills(
     print(f"{len(cases)} workflows; killed: {dict(kills)}; {repeated} tasks ran again")  # noqa: T201
     workflows.assert_correct(app, cases, runs, may_repeat=True)
     assert repeated, "no kill interrupted anything"
+
+
+@pytest.mark.parametrize(
+    ("pool", "variant", "count"),
+    [
+        pytest.param("prefork", "none", 200, marks=pytest.mark.gate),
+        pytest.param("prefork", "all", 60, marks=pytest.mark.gate),
+        pytest.param("gevent", "prerun", 60, marks=pytest.mark.gate),
+        pytest.param("prefork", "none", 1_500, marks=pytest.mark.long),
+        pytest.param("prefork", "prerun", 700, marks=pytest.mark.long),
+        pytest.param("prefork", "all", 500, marks=pytest.mark.long),
+        pytest.param("prefork", "Task.apply_async", 300, marks=pytest.mark.long),
+        pytest.param("gevent", "none", 500, marks=pytest.mark.long),
+        pytest.param("gevent", "all", 500, marks=pytest.mark.long),
+    ],
+)
+def test_generated_programs_behave_as_on_stock_celery(
+    tmp_path: Path, pool: str, variant: str, count: int
+) -> None:
+    count = int(os.environ.get("TEST_WORKFLOWS") or count)
+    seed = f"{workflows.SEED} {pool} {variant}"
+    generated = programs.generate(count, seed, has_receivers=variant != "none")
+    with (
+        livecluster.running(tmp_path, **LIVE) as live,
+        contextlib.closing(Side(live, tmp_path / "stock", differences.APP)) as stock,
+        contextlib.closing(Kit(live, tmp_path / "kit", differences.APP)) as kit,
+    ):
+        live.start()
+        differing, stats = differences.compare(stock, kit, generated, pool, variant)
+    (tmp_path / "differences.json").write_text(json.dumps(differing, indent=1))
+    fast, grouped = (
+        stats.get(f"clusterkit_{name}", {}).get("finished") for name in ("fast_path", "group_commit")
+    )
+    tasks = sum(stats["total"].values())
+    print(f"{count} programs; {tasks} tasks, {fast} on the fast path, {grouped} in groups")  # noqa: T201
+    if differing:
+        texts = {number: json.dumps(generated[number]) for number in differing}
+        lines = [
+            f"{len(differing)} of {count} programs differ with TEST_SEED={workflows.SEED}. The shortest:"
+        ]
+        for number in sorted(differing, key=lambda number: len(texts[number]))[:10]:
+            lines += [
+                f"{number}: {texts[number]:.2000}",
+                *(f"  {line:.600}" for line in differing[number][:10]),
+            ]
+        pytest.fail("\n".join(lines), pytrace=False)
+    assert fast or variant == "all", "the programs did not reach the fast path"
+    assert grouped or pool != "prefork" or variant not in {"none", "prerun"}, "nor the group commits"
+
+
+@pytest.mark.gate
+def test_each_allowed_difference_is_documented() -> None:
+    lines = documented()
+    assert [
+        item for item in differences.LISTED if not any(line.startswith(item.line) for line in lines)
+    ] == []

@@ -64,19 +64,21 @@ def generate(count: int, most_tasks: int) -> list[Workflow]:
     for number in range(count):
         names = (f"{number}.{index}" for index in itertools.count())
         weights = (16, 2, 2, 1) if dice.random() < 1 / 3 else (16, 2, 0, 0)
-        plan = _plan(dice, names, weights, dice.randint(2, most_tasks))
+        plan = random_plan(dice, names, weights, dice.randint(2, most_tasks))
         workflows.append(Workflow(str(number), plan, has_errback=dice.random() < 0.5))
     return workflows
 
 
-def _plan(dice: random.Random, names: Iterator[str], weights: tuple[int, ...], size: int) -> Plan:
+def random_plan(dice: random.Random, names: Iterator[str], weights: tuple[int, ...], size: int) -> Plan:
+    """Return a plan of ``size`` tasks, whose `ENDINGS` have the ``weights``."""
     if size == 1:
         return ["task", next(names), dice.choices(ENDINGS, weights)[0], dice.random() < 0.3]
     kind = dice.choices(("chain", "|", "group", "chord", "replace"), (2, 2, 4, 3, 1))[0]
     if kind == "replace":
-        return [kind, next(names), _plan(dice, names, weights, size - 1)]
+        return [kind, next(names), random_plan(dice, names, weights, size - 1)]
     cuts = sorted(dice.sample(range(1, size), dice.randint(1, min(size - 1, 3))))
-    parts = [_plan(dice, names, weights, end - start) for start, end in itertools.pairwise([0, *cuts, size])]
+    sizes = [end - start for start, end in itertools.pairwise([0, *cuts, size])]
+    parts = [random_plan(dice, names, weights, part) for part in sizes]
     return [kind, parts[:-1], parts[-1]] if kind == "chord" else [kind, parts]
 
 
