@@ -296,6 +296,12 @@ def _as_text(value: Any) -> str | None:
     return str(_decoded(value)) if value else None
 
 
+def _as_shown(value: Any) -> str | None:
+    # The text of the arguments has whatever they have, such as the surrogates of an undecodable file name.
+    text = _as_text(value)
+    return text and text.encode(errors="backslashreplace").decode()
+
+
 def _as_number(value: Any) -> int | None:
     return int(value) if isinstance(value, (str, bytes)) and value else value or None
 
@@ -310,7 +316,8 @@ def _as_eta(value: Any) -> Any:
 #: third part of the body: a pool process decodes that again.
 _CONVERSIONS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("root_id", "parent_id", "group", "taskset"), _as_text),
-    **dict.fromkeys(("lang", "meth", "shadow", "origin", "argsrepr", "kwargsrepr"), _as_text),
+    **dict.fromkeys(("lang", "meth", "shadow", "origin"), _as_text),
+    **dict.fromkeys(("argsrepr", "kwargsrepr"), _as_shown),
     **dict.fromkeys(_WHOLE, _as_number),
     **dict.fromkeys(("utc", "ignore_result"), bool),
     **dict.fromkeys(
