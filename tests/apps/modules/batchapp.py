@@ -17,10 +17,10 @@ from celery import Celery
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.util.memory import resident
-from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.execute import batch_job, batches
 from clusterkit.runtime.worker.node import connectivity
 
-batches.FAST_PATH_INTERVAL = batches.SPAN  # tasks take the fast path on a busy machine too
+batches.FAST_PATH_INTERVAL = batch_job.SPAN  # tasks take the fast path on a busy machine too
 connectivity.INTERVAL = float(os.environ.get("TRIAL_INTERVAL", connectivity.INTERVAL))
 app = configure(Celery("batchapp"))
 MEBIBYTE = 2**20

@@ -18,16 +18,15 @@ from celery import Celery, signals
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.compat.results.redis_client import Client
-from clusterkit.runtime.core.store import chords, offers
-from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.worker.execute import batch_job, batches
 from clusterkit.runtime.worker.node import adaptive_prefetch
 from clusterkit.runtime.worker.settle import commits
 from clusterkit.runtime.worker.settle.commits import Commits
 
 # A busy machine must not change the path that a task takes.
-batches.FAST_PATH_INTERVAL, offers.LONGEST, offers._SHORTEST_STEP = batches.SPAN, 3_600, 0
+batches.FAST_PATH_INTERVAL, offers.LONGEST = batch_job.SPAN, 3_600
 adaptive_prefetch._MIN_SAMPLE = 1
-chords._HEAD_START = int(os.environ.get("HEAD_START", chords._HEAD_START))
 commits.LATE = float(os.environ.get("LATE", commits.LATE))
 app = configure(Celery("commitapp"))
 app.conf.task_inherit_parent_priority = True
@@ -63,19 +62,19 @@ def try_in_steps(client: Client, commands: list[list[bytes]], more_lines: int = 
     return try_once(client, commands, more_lines)
 
 
-def report_late(commits: Commits, successes: list[Any], pipe: int) -> None:
+def report_late(commits: Commits, successes: list[Any]) -> None:
     hold("acknowledgement", [success.write.command for success in successes])
-    report(commits, successes, pipe)
+    report(commits, successes)
 
 
-def acknowledge_early(commits: Commits, backend: Any, group: list[Any], pipe: int) -> list[Any]:
+def acknowledge_early(commits: Commits, backend: Any, group: list[Any]) -> list[Any]:
     """The mutant: settle the messages first, and then store the results."""
     left = [dataclasses.replace(success) for success in group]
     for success in group:
         success.is_stored = True
-    report(commits, group, pipe)
+    report(commits, group)
     while left:
-        left = commit(commits, backend, left, pipe)
+        left = commit(commits, backend, left)
     return []
 
 
@@ -115,6 +114,16 @@ def reads_itself(task: Any, value: Any) -> Any:
     task.backend.mark_as_done(task.request.id, value, task.request)
     read_state(task)
     return value
+
+
+@app.task(name="reads_later", bind=True)
+def reads_later(task: Any) -> list[str]:
+    """Wait for the file `go`, and return the states of the earlier tasks of this process."""
+    runs = map(json.loads, RUNS.read_text().split("\n")[:-1])
+    earlier = [run["id"] for run in runs if run["pid"] == os.getpid()]
+    record(task)
+    wait_for(GO)
+    return [task.AsyncResult(task_id).state for task_id in earlier]
 
 
 def receiver(sender: Any, **_: Any) -> None:

@@ -61,6 +61,25 @@ class OwnHook(Task):
         _tenant.set(self.request.get("account"))
 
 
+class Keyword(Task):
+    """Passes on the keyword `owner`, which the function `owned` keeps after its run."""
+
+    owner = None
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        return super().apply_async(args, {"owner": Keyword.owner, **(kwargs or {})}, **options)
+
+
+@app.task(name="dies_while_sending_its_keyword", base=Keyword)  # type: ignore[untyped-decorator]
+def owned(*, owner: Any) -> None:
+    Keyword.owner = owner
+
+
+@app.task(name="owned_body", base=Keyword)  # type: ignore[untyped-decorator]
+def owned_body(_results: Any, case: str, *, owner: Any) -> None:
+    _record(case, f"body for {owner}")
+
+
 @app.task(name="echo")  # type: ignore[untyped-decorator]
 def echo(value: Any = None) -> Any:
     return value

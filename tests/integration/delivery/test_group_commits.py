@@ -17,7 +17,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from celery import chord, group, states
 
@@ -82,9 +81,9 @@ class Nodes(Workers):
         chord(members, self.app.signature("echo", task_id=body, queue=QUEUES[1]), app=self.app).delay()
         return body
 
-    def start(self, prefetch: int = 20, **variables: str) -> str:
-        options = ("--queues", ",".join(QUEUES), "--concurrency", "2", "--prefetch-multiplier", str(prefetch))
-        return self.launch("commitapp", *options, **variables)
+    def start(self, prefetch: int = 20, processes: int = 2, **variables: str) -> str:
+        options = f"--queues {','.join(QUEUES)} --concurrency {processes} --prefetch-multiplier {prefetch}"
+        return self.launch("commitapp", *options.split(), **variables)
 
     def start_held(self, step: str = "write", prefetch: int = 20, **variables: str) -> str:
         """Start a node, and wait until it has stopped a commit before ``step``."""
@@ -226,54 +225,36 @@ def test_code_that_follows_the_write_finds_the_result(nodes: Nodes) -> None:
 
 
 @pytest.mark.gate
-def test_a_member_that_turns_out_to_be_the_last_sends_the_body_as_its_own_run_would(nodes: Nodes) -> None:
+def test_a_process_waits_for_its_members_before_one_can_send_the_body(nodes: Nodes) -> None:
     body = nodes.send_chord(60, priority=7)
-    node = nodes.start_held(prefetch=60, MEMBERS="1", HEAD_START="3600")
-    eventually(lambda: len(nodes.counts()) == 60, what="all members have run")
-    assert body in nodes.unstored()
+    node = nodes.start_held(prefetch=60, MEMBERS="1", LATE="3600")
     nodes.go()
     nodes.wait_for_results()
     nodes.wait_until_acknowledged(node)
     (run,) = (run for run in nodes.runs() if run["id"] == body)
-    (parent,) = (each for each in nodes.runs() if each["id"] == run["parent"])
-    assert "member" in parent["id"]
-    assert (run["root"], run["priority"]) == (parent["root"], 7)
-    assert "reconciler" not in nodes.log(node)
+    assert ("member" in run["parent"], run["priority"]) == (True, 7)
+    assert list(nodes.counts().values()) == [1] * 61
     assert ERRBACKS not in nodes.inspect(node, "stats")["total"]
 
 
-@pytest.mark.long
-def test_another_node_sends_the_body_of_a_chord_that_a_stopping_node_has_completed(nodes: Nodes) -> None:
-    body = nodes.send_chord(60)
-    node = nodes.start_held(prefetch=60, MEMBERS="1")
-    eventually(lambda: len(nodes.counts()) == 60, what="all members have run")
-    pool = nodes.pool(node)
+@pytest.mark.gate
+def test_a_task_that_waits_for_an_earlier_result_lets_its_node_stop(nodes: Nodes) -> None:
+    """The event loop has ended by the time that the task asks for the commit."""
+    nodes.send(40)
+    reader = nodes.app.send_task("reads_later", queue=QUEUES[0])
+    node = nodes.start()
+    eventually(lambda: reader.id in nodes.counts(), what="the reader has started")
     nodes.stop(node)
-    eventually(lambda: not any(map(psutil.pid_exists, pool)), what="the pool has stopped")
+    eventually(lambda: "stopping: " in nodes.log(node), what="the node stops")
     nodes.go()
     nodes.join(node)
-    assert nodes.unstored() == [body]
-    nodes.start()
-    nodes.wait_for_results()
-    assert list(nodes.counts().values()) == [1] * 61
+    assert set(reader.get(timeout=WAIT_TIMEOUT)) == {states.SUCCESS}
 
 
-@pytest.mark.gate
-def test_a_step_of_a_chain_stores_its_proof_and_no_step_runs_twice(nodes: Nodes) -> None:
-    later = nodes.app.signature("echo", queue=QUEUES[0])
-    ends = [(first | later.clone() | later.clone()).delay() for first in nodes.calls("step", 30)]
-    node = nodes.start()
-    assert [end.get(timeout=WAIT_TIMEOUT) for end in ends] == list(range(30))
-    nodes.wait_until_acknowledged(node)
-    assert [[child.id for child in end.parent.children] for end in ends] == [[end.id] for end in ends]
-    assert list(nodes.counts().values()) == [1] * 90
-    assert nodes.inspect(node, "stats")["clusterkit_group_commit"]["finished"] > 10
-
-
-@pytest.mark.parametrize("case", ["headers", "low delivery limit"])
+@pytest.mark.parametrize("case", ["one process", "low delivery limit"])
 def test_a_pool_process_stores_its_own_result_if_it_must(nodes: Nodes, case: str) -> None:
-    nodes.send_chord(60, **({"headers": {"tenant": "a"}} if case == "headers" else {}))
-    node = nodes.start(prefetch=60, **({} if case == "headers" else {FIXED_VARIABLE: "1"}))
+    nodes.send(60)
+    node = nodes.start(60, 1) if case == "one process" else nodes.start(60, 2, **{FIXED_VARIABLE: "1"})
     nodes.wait_for_results()
     assert not nodes.inspect(node, "stats").get("clusterkit_group_commit", {}).get("finished")
 
@@ -291,7 +272,7 @@ def test_a_late_result_counts_as_running_and_a_warm_shutdown_waits_for_it(nodes:
     assert nodes.app.backend.client.zscore(revokes.KEY, revokes.RUNS + late), "it must not seem revoked"
     assert nodes.pool(node) == pool
     nodes.stop(node)
-    eventually(lambda: not any(map(psutil.pid_exists, pool)), what="the pool has stopped")
+    eventually(lambda: "stopping: " in nodes.log(node), what="the node stops")
     assert nodes.nodes[node].poll() is None
     nodes.go()
     nodes.join(node)

@@ -78,6 +78,12 @@ def test_a_body_has_the_context_of_a_header_task_whose_process_died(workers: Wor
     }
 
 
+def test_a_header_task_runs_again_to_send_a_body_with_its_own_apply_async(workers: Workers, app: Any) -> None:
+    part = app.signature("dies_while_sending_its_keyword", kwargs={"owner": "ada"}, headers=ACME)
+    chord([part], app=app)(app.signature("owned_body", ["keyword"]))
+    assert runs(workers, "keyword", 1) == [("body for ada", "acme")]
+
+
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_error_callbacks_have_the_context_of_a_task_that_ended_outside_its_run(
     workers: Workers, app: Any, ending: str

@@ -27,7 +27,7 @@ from clusterkit.runtime.contract.attempts import Attempt
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.worker.consumer import Consumer
-from clusterkit.runtime.worker.execute import batches, runs
+from clusterkit.runtime.worker.execute import batch_job, runs
 from tests.support.fakes import amqpsocket
 from tests.support.fakes.workernode import Node
 from tests.support.inputs.malformed_messages import Fuzzed
@@ -100,7 +100,7 @@ class Worker(Node):
 
         def record(target: Any, args: Any, *more: Any, **options: Any) -> Any:
             own = args[2:3] if target is runs.in_pool_process else args[1:2]
-            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [*own])
+            self.jobs.append([job[1] for job in args[1]] if target is batch_job.run else [*own])
             return apply(target, args, *more, **options)
 
         self.consumer.boundary.apply_unguarded = record

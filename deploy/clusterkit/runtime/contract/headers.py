@@ -19,6 +19,8 @@ ORIGIN: Final = "clusterkit-origin"
 RELEASE: Final = "clusterkit-release"
 #: The seconds for which nodes have deferred the message, because their code could not run it.
 DEFERRED: Final = "clusterkit-deferred"
+#: On a workflow's step: its parent has returned, and is about to store its result.
+FOLLOWS: Final = "clusterkit-follows"
 #: The name of the schedule's entry that sent the message. Workers record the outcome for the scheduler.
 ENTRY: Final = "clusterkit-entry"
 #: The sender cannot read the app's own result backend.
@@ -55,6 +57,7 @@ Headers = TypedDict(
         "clusterkit-origin": float,
         "clusterkit-release": str,
         "clusterkit-deferred": int,
+        "clusterkit-follows": bool,
         "clusterkit-entry": str,
         "clusterkit-copy-result": bool,
         "clusterkit-waiting-since": float,
@@ -66,6 +69,7 @@ Headers = TypedDict(
         "clusterkit-failure-priority": int,
         "clusterkit-call-encoding": str,
         "clusterkit-call-scope": str,
+        "clusterkit-call-references": bool,
         "clusterkit-unreadable": str,
         "expires": None,  # Celery's header, which clusterkit only clears
     },

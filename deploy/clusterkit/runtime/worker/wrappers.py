@@ -21,7 +21,7 @@ from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.compat.internals import is_process_terminating
+from clusterkit.runtime.compat.internals import ignores_result, is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, soft_limit, tracer
@@ -31,6 +31,7 @@ from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import chord_bodies, retries
+from clusterkit.runtime.core.store import predecessors
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.admit import unique
@@ -128,9 +129,8 @@ def _end_shared_subprocesses(task: Any, run: Callable[..., Any]) -> Callable[...
         return run
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        subprocesses.mark_each_start(
-            is_green=is_green
-        )  # only now, because pool processes must not inherit it
+        # Only now, because pool processes must not inherit it.
+        subprocesses.mark_each_start(is_green=is_green)
         shared, is_stopped = subprocesses.SharedRun(), False
         token = shared.current.set(shared)
         try:
@@ -259,6 +259,7 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
             request.chord = chord_bodies.guarded(task, request, request.chord)
         if request.chain or request.callbacks:
             failures.check_storable(task, result)
+            setattr(request, predecessors.RETURNED, not ignores_result(task, request))
             if duplicates.will_have_proof(task, request):
                 server_waits.excuse(request.id)  # a failure would call errbacks, but the workflow goes on
         if may_hand_over:

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from datetime import datetime
 from decimal import Decimal
@@ -21,7 +22,7 @@ from clusterkit.runtime.compat import versions
 from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
-from clusterkit.runtime.core.store import chord_state, chords, offers, task_context
+from clusterkit.runtime.core.store import chord_state, offers, task_context
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.worker import reconciler
@@ -72,13 +73,17 @@ class Chord:
         request = Context(headers, id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
         (backend_class or type(self.backend)).on_chord_part_return(self.backend, request, "SUCCESS", index)
 
-    def hand_over(self, index: int) -> offers.Write:
-        """Count a task as the main process of a prefork node does."""
-        request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=dict(self.body))
-        member = chords._packed(request, self.backend.encode([1, request.id, "SUCCESS", index]), uuid())
-        write = offers.Write(self.backend.get_key_for_task(request.id), b"{}", 0, [], member)
-        assert self.backend.store_handed_over(write)
-        return write
+    def hand_over(self, index: int) -> bool:
+        """Count a task as the main process of a prefork node does, and return whether it was stored."""
+        request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
+        offer = offers.Offer(
+            True, time.monotonic(), lambda _: True, self.backend.get_key_for_task(request.id)
+        )
+        token = offers.current.set(offer)
+        self.backend.mark_as_done(request.id, index, request)
+        offers.current.reset(token)
+        assert offer.write
+        return bool(self.backend.store_handed_over(offer.write))
 
     def reconcile(self, activity: Activity = Activity.QUIET) -> None:
         reconciler.reconcile(self.backend, lambda: activity)
@@ -115,30 +120,20 @@ def test_an_interrupted_send_calls_no_error_callback_and_outlasts_the_results(ch
     assert chord.ended == [[0, 1]]
 
 
-@pytest.mark.parametrize("finisher", ["its pool", "another node"])
-@pytest.mark.parametrize("is_refused", [False, True])
-def test_a_chord_that_a_main_process_completes_ends_once_and_as_if_its_last_task_had(
-    chord: Chord, finisher: str, monkeypatch: pytest.MonkeyPatch, *, is_refused: bool
-) -> None:
-    monkeypatch.setattr(chords, "_HEAD_START", 3_600)
-    chord.errors = [ValueError("refused")] if is_refused else []
-    whole, request, _ = chord.backend.member_of(chord.hand_over(1))
+def test_a_main_process_counts_every_member_but_the_last(chord: Chord) -> None:
+    chord.backend.set_chord_size(chord.id, 3)
+    assert [chord.hand_over(index) for index in (1, 1, 2)] == [True, True, False]
+    assert [chord.backend.get_state(f"part-{index}") for index in (1, 2)] == ["SUCCESS", "PENDING"]
     chord.reconcile()
     assert chord.ended == []
-    if finisher == "another node":
-        chord.admin.delete(chord_records.key(chord.id) + ":asked")  # the head start is over
-        chord.reconcile()
-        assert chord.ended
-    with task_context.acting_for(chord.app, request):
-        chord.backend.finish_chord(whole, request, is_late=True)
-    assert chord.ended == (["Callback error: ValueError('refused')"] if is_refused else [[0, 1]])
+    chord.count(2)
+    assert chord.ended == [[0, 1, 2]]
 
 
 def test_a_released_claim_lets_only_the_next_one_call_error_callbacks(chord: Chord) -> None:
     chord.errors = [OperationalError("no confirm"), ValueError("refused")]
-    whole, request, _ = chord.backend.member_of(chord.hand_over(1))
-    with task_context.acting_for(chord.app, request):
-        chord.backend.finish_chord(whole, request, is_late=True)
+    chord.count(1, tenant="acme")  # outside a run, it releases its claim
+    chord.reconcile()
     chord.admin.delete(chord_records.key(chord.id) + ":asked")
     chord.reconcile_later()
     assert (chord.errors, chord.ended) == ([], [])

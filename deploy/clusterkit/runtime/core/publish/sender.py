@@ -8,8 +8,9 @@ from typing import Any
 
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.contract import parameters
-from clusterkit.runtime.contract.headers import DEFERRED, RELEASE
+from clusterkit.runtime.contract.headers import DEFERRED, FOLLOWS, RELEASE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
+from clusterkit.runtime.core.store.predecessors import RETURNED
 
 
 def own_release(app: Any) -> str:
@@ -37,6 +38,9 @@ def describe(app: Any, release: str, name: str, message: Any, headers: dict[str,
         headers[parameters.HEADER] = parameters.to_header(described)
     if running:
         headers.pop(DEFERRED, None)  # a retry may wait as long as a new call
+        headers.pop(FOLLOWS, None)
+        if running.request.get(RETURNED):
+            headers[FOLLOWS] = True
         if not described.keys() <= tasks.keys() or (
             running.name == name and _repeats(running.request, message)
         ):

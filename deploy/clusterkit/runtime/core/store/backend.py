@@ -36,7 +36,7 @@ from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.contract.schedule_keys import DUE
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.store import confirmation, masked_results, overwrites, revokes
+from clusterkit.runtime.core.store import confirmation, masked_results, overwrites, predecessors, revokes
 from clusterkit.runtime.core.store.connection import (
     failing_if_full,
     retry_timeout_of,
@@ -314,12 +314,18 @@ class Backend(EncodingBackend):
     def read_state(self, task_id: str) -> dict[str, Any]:
         """Return a task's stored state, or REVOKED or ABORTED if the task was revoked or aborted."""
         task_id = bytes_to_str(task_id)
+        predecessors.await_result(self, task_id)
         with self.client.pipeline(transaction=False) as pipe:
             pipe.get(self.get_key_for_task(task_id))
             pipe.zmscore(revokes.KEY, revokes.members_of(task_id))
             stored, times = pipe.execute()
         meta: Any = self.decode_result(stored) if stored else {"status": states.PENDING, "result": None}
         return {**meta, **revokes.outcome(task_id, meta["status"], times)}
+
+    def forget(self, task_id: str) -> None:
+        """Delete a task's result."""
+        predecessors.await_result(self, task_id)
+        super().forget(task_id)
 
     def unfinished_of(self, results: list[Any]) -> set[str]:
         """Read the states of ``results`` in bulk, and return the ids of those that have not finished."""

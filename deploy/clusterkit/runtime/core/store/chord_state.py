@@ -28,6 +28,10 @@ SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c", ".e")
 MEMBERS: Final = ".a"
 #: Seconds for which a claim outlives its process. That is longer than a failover of the store takes.
 CLAIM_EXPIRES: Final = 15
+#: Starts a token that each delivery of one member has, so that a redelivery takes over its claim at once.
+OWN_RUN: Final = "run:"
+#: Seconds for which such a claim outlives its process. The broker notices a lost host within 90 s.
+_OWN_RUN_EXPIRES: Final = 100
 #: Seconds for which a due chord waits for a node, and an idle one for a busy cluster.
 KEPT: Final = 7 * 86_400
 
@@ -35,6 +39,8 @@ _SHARED: Final = f"""
 local outcomes, added, size, counted, claim, failure, saved, record, index = unpack(KEYS)
 local group, is_ordered, token = ARGV[1], ARGV[2] == '1', ARGV[3]
 local members = saved .. '{MEMBERS}'
+local is_own_run = token:find('^{OWN_RUN}')
+local claim_expires = is_own_run and {_OWN_RUN_EXPIRES} or {CLAIM_EXPIRES}
 local function now() return tonumber(redis.call('TIME')[1]) end
 local function expire(seconds, ...)
   for _, key in ipairs(tonumber(seconds) > 0 and {{...}} or {{}}) do redis.call('EXPIRE', key, seconds) end
@@ -54,7 +60,7 @@ local function fail(reason)
 end
 local function take(is_first)
   is_first = redis.call('DEL', record .. ':released') == 1 or is_first
-  redis.call('SET', claim, is_first and token or token .. '+', 'EX', {CLAIM_EXPIRES})
+  redis.call('SET', claim, is_first and token or token .. '+', 'EX', claim_expires)
 end
 local function forget()
   redis.call('ZREM', index, group)
@@ -64,6 +70,7 @@ end
 #: The replies of `COUNT`. After `NEEDS_RECORD`, nothing is written: repeat the call with the record.
 NEEDS_RECORD, COUNTED, REPEATED, CLAIMED = range(4)
 #: Stores a result, counts its task once, and claims a due chord. Only the first claim is the plain token.
+#: With an empty record, the caller cannot send the body, so the last member gets `NEEDS_RECORD`.
 #: An open chord becomes idle after its lifetime. Its keys last longer, to prove that it is still open.
 COUNT: Final = f"""{_SHARED}
 local member, score, outcome, result, result_expires, publishes = unpack(ARGV, 4)
@@ -71,13 +78,20 @@ local expires, text = unpack(ARGV, 10)
 local holder, left = redis.call('GET', claim), missing()
 local is_new = holder ~= 'done' and left > 0 and outcome ~= ''
 is_new = is_new and redis.call('SISMEMBER', counted, member) == 0
-if not text and not (is_new and left > 1 and redis.call('EXISTS', record) == 1) then return {NEEDS_RECORD} end
+local is_handed_over = text == ''
+if is_handed_over then
+  if is_new and left == 1 then return {NEEDS_RECORD} end
+  text = nil
+elseif not text and not (is_new and left > 1 and redis.call('EXISTS', record) == 1) then
+  return {NEEDS_RECORD}
+end
 if KEYS[10] then
   redis.call('SET', KEYS[10], result)
   expire(result_expires, KEYS[10])
   if publishes == '1' then redis.call('PUBLISH', KEYS[10], result) end
 end
 if holder == 'done' or (outcome == '' and left > 0) then return {COUNTED} end
+if is_handed_over and not is_new then return {COUNTED} end
 if is_new then
   if is_ordered then redis.call('ZADD', outcomes, score, outcome)
   else redis.call('RPUSH', outcomes, outcome) end
@@ -93,7 +107,7 @@ if left > 1 or missing() > 0 then
 end
 if expires ~= '0' then keep(math.max(expires, {KEPT})) end
 redis.call('ZADD', index, 'LT', now(), group)
-if not holder then take(is_new) end
+if not holder or (is_own_run and holder == token) then take(is_new) end
 return (not holder or holder == token or holder == token .. '+') and {CLAIMED} or {COUNTED}
 """
 COUNT_DIGEST: Final = hashlib.sha1(COUNT.encode(), usedforsecurity=False).hexdigest().encode()
@@ -114,16 +128,15 @@ elseif redis.call('LREM', outcomes, 1, earlier) == 1 then redis.call('RPUSH', ou
 #: Extends a claim, or takes it again if it has expired or was released.
 RENEW: Final = f"""{_SHARED}
 local holder = redis.call('GET', claim)
-if holder == token or holder == token .. '+' then expire({CLAIM_EXPIRES}, claim)
+if holder == token or holder == token .. '+' then expire(claim_expires, claim)
 elseif not holder and missing() <= 0 then take(false) end
 """
-#: Gives up a claim under which nothing was sent. The reconciler waits for ARGV[4] seconds, if given.
+#: Gives up a claim under which nothing was sent.
 RELEASE: Final = f"""{_SHARED}
 local holder = redis.call('GET', claim)
 if holder ~= token and holder ~= token .. '+' then return end
 redis.call('DEL', claim)
 if holder == token then redis.call('SET', record .. ':released', '', 'EX', {KEPT}) end
-if ARGV[4] then redis.call('SET', record .. ':asked', '', 'EX', ARGV[4]) end
 """
 #: Records an error and returns 1, unless another process has claimed the chord and may have sent the body.
 FAIL: Final = f"""{_SHARED}

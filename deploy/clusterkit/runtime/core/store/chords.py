@@ -5,16 +5,15 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-import pickle
 import re
 import threading
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
-from celery.app.task import Context
 from celery.canvas import chord, group, maybe_signature
-from celery.exceptions import ChordError, SoftTimeLimitExceeded
+from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 from kombu import serialization
 from kombu.exceptions import OperationalError
@@ -22,10 +21,11 @@ from kombu.utils.encoding import ensure_bytes
 from kombu.utils.functional import maybe_list
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.compat.app.call_path import is_library
 from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
-from clusterkit.runtime.contract import masking, parameters, stored_results
+from clusterkit.runtime.contract import masking, parameters, stored_results, workflow
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
@@ -43,8 +43,6 @@ logger = get_logger("celery.backends.redis")
 INTERRUPTIONS: Final = (SoftTimeLimitExceeded, OperationalError, RedisError)
 #: The field of a request that is counted already, and only claims its chord.
 _RECOUNT: Final = "clusterkit_recount"
-#: Seconds in which a node's pool can finish a chord that its main process has completed, before any other.
-_HEAD_START: Final = 2
 _NO_HEADERS: Final = (
     "a node of an earlier version was lost, and has not recorded the headers that the body needs;"
     " send the chord again"
@@ -70,16 +68,6 @@ def _errbacks(body: Any) -> Any:
             inner.extend(part.tasks)
         collected += [errback for errback in maybe_list(_errbacks(part)) if errback not in collected]
     return collected
-
-
-def _packed(request: Any, outcome: Any, token: str) -> bytes:
-    """Return `offers.Write.member`, or b"" if the member's ``request`` is too large or cannot be pickled."""
-    fields = task_context.without_attributes(request) | dict.fromkeys(("args", "kwargs", "_children"))
-    try:
-        member = pickle.dumps((fields, outcome, token))
-    except Exception:  # noqa: BLE001 - an app's serializer may have decoded any object
-        return b""
-    return member if len(member) <= offers.LARGEST else b""
 
 
 class ChordBackend(ReplicatedBackend):
@@ -146,32 +134,28 @@ class ChordBackend(ReplicatedBackend):
         elif offer := offers.open_for(key, len(value)):
             data = ensure_bytes(value)
             offer.write = offers.Write(key, data, self.expires or 0, self.set_command(key, data))
+            offer.store_itself = partial(self.store_success, key, value)
         else:
             with offers.timed():
                 if not self.try_write(key, value):
                     self.set(key, value)
 
     def store_handed_over(self, write: offers.Write) -> bool:
-        """Store one success that a pool process has handed over. Return whether to finish its chord.
+        """Store one success that a pool process has handed over.
 
-        The chord stays unclaimed, because this node may stop or stay busy before it has finished it.
+        Return False, and store nothing, if it would complete a chord. Only a member's run may send the body.
         """
-        if not write.member:
+        if not write.is_member:
             self.write_and_publish(write.key, write.value, write.expires)
+            return True
+        if (
+            self.replicated(lambda pipe: pipe.eval(chord_state.COUNT, *write.command[2:]))
+            != chord_state.COUNTED
+        ):
             return False
-        whole, request, outcome = self.member_of(write)
-        with task_context.acting_for(self.app, request):
-            is_due = self._count(whole, request, states.SUCCESS, outcome, (write.key, write.value))
-        if is_due:
-            whole.run(chord_state.RELEASE, _HEAD_START)
-        return is_due
-
-    def member_of(self, write: offers.Write) -> tuple[ChordState, Context, Any]:
-        """Return the chord, the request and the encoded outcome of the header task that made ``write``."""
-        fields, outcome, token = pickle.loads(write.member)  # noqa: S301 - from our own pool process
-        whole = ChordState(self, fields["group"], is_ordered=self.are_chords_ordered)
-        whole.token = token
-        return whole, Context(fields), outcome
+        if self.cluster.store_is_replicated:
+            self.client.publish(write.key, write.value)
+        return True
 
     def _store_unstored(self) -> None:
         unstored = _unstored.get() or []
@@ -186,18 +170,28 @@ class ChordBackend(ReplicatedBackend):
         whole = ChordState(self, request.group, is_ordered=self.are_chords_ordered)
         with task_context.acting_for(self.app, request):
             if self.count_chord_part(whole, request, state, result):
-                self.finish_chord(whole, request)
+                self._finish_claimed(whole, request, state)
 
-    def finish_chord(self, whole: ChordState, request: Any, *, is_late: bool = False) -> None:
-        """Send the body of the due chord of ``request``, or fail it. If ``is_late``, claim it first."""
+    def needs_own_run(self, request: Any) -> bool:
+        """Return whether only a run of the header task of ``request`` can send its chord's body.
+
+        A task's own ``apply_async`` may add whatever that run has set up, such as a keyword for its tenant.
+        A stand-in restores only headers, and would find what an unrelated task has left in its process.
+        """
+        steps = workflow.steps("", ((), {}, {"chord": request.chord}))
+        tasks = filter(None, (self.app.tasks.get(step.name) for step in steps))
+        return not all(is_library(task.apply_async) for task in tasks)
+
+    def _finish_claimed(self, whole: ChordState, request: Any, state: str) -> None:
+        """Send the body of the claimed chord of ``request``, or fail it."""
         try:
-            if is_late:
-                whole.run(chord_state.RENEW)
             with self._renewing(whole):
                 self._finish(whole, maybe_signature(request.chord, app=self.app))
         except _NeedsStandInError:
             whole.run(chord_state.RELEASE)
         except INTERRUPTIONS as error:
+            if whole.token.startswith(chord_state.OWN_RUN) and state == states.SUCCESS:
+                raise Reject(f"the chord's body was not sent: {error!r}", requeue=True) from error
             logger.warning("Chord %r is left to the reconciler: %r", request.group, error)
 
     def count_chord_part(self, whole: ChordState, request: Any, state: str, result: Any) -> bool:
@@ -207,6 +201,10 @@ class ChordBackend(ReplicatedBackend):
         unstored = next(iter(_unstored.get() or ()), (b"", ""))
         _unstored.set(None)
         return self._count(whole, request, state, outcome, unstored)
+
+    def _count_and_finish(self, whole: ChordState, request: Any, state: str, *member: Any) -> None:
+        if self._count(whole, request, state, *member):
+            self._finish_claimed(whole, request, state)
 
     def _count(
         self, whole: ChordState, request: Any, state: str, outcome: Any, unstored: tuple[bytes, Any]
@@ -219,15 +217,19 @@ class ChordBackend(ReplicatedBackend):
         arguments = whole.arguments(*values, self.chord_lifetimes[0], more_keys=keys)
         words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
         command = [b"EVALSHA", chord_state.COUNT_DIGEST, *words]
-        if (offer := offers.open_for(key, len(stored))) and (
-            member := _packed(request, outcome, whole.token)
-        ):
-            offer.write = offers.Write(key, ensure_bytes(stored), self.expires or 0, command, member)
+        offer = offers.open_for(key, len(stored))
+        if offer and offer.reserve_member(whole.group_id):
+            offer.write = offers.Write(
+                key, ensure_bytes(stored), self.expires or 0, [*command, b""], is_member=True
+            )
+            offer.store_itself = partial(self._count_and_finish, whole, request, state, outcome, unstored)
             return False
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED
         with server_waits.request(), offers.timed():
             if not (is_small and self.try_together(command) == b":1"):
+                if not task_context.scope.get() and self.needs_own_run(request):
+                    whole.token = chord_state.OWN_RUN + request.id
                 record = self._record(request)
                 reply = whole.run(chord_state.COUNT, *values, self.chord_lifetimes[0], record, more_keys=keys)
             if key and not publishes and not self.client.try_once([[b"PUBLISH", key, ensure_bytes(stored)]]):

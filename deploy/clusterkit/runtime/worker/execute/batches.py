@@ -2,7 +2,7 @@
 
 Celery sends a pool process one task at a time and waits for two replies, and that overhead dominates a short
 task. While all processes are busy, this module collects the waiting tasks into batches. A batch is sized to
-run for about 50 ms. A task that finds an idle process is sent at once.
+run for about 50 ms. A task that finds an idle process is sent at once. `batch_job` is the process's side.
 
 The main process can stop a batch at any time, so that users do not notice batching. Before a pool process
 starts the next task, it records the previous outcome in shared memory (`runs.Progress`) and takes a token
@@ -14,6 +14,10 @@ process dies, the connection is lost or the worker shuts down.
 A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`). While
 other tasks wait, its record may include its unstored result, which `settle.commits` then stores.
 
+Batches change only the schedule, to one that stock Celery could have with more processes. Each process runs
+its tasks in the order of their arrival, and a process that becomes idle takes the oldest unstarted task. So a
+task that waits for an earlier one cannot block it.
+
 With a flag instead of tokens, a task could be both started and reassigned. If a process stored its results
 after its batch, it would wait for the disk, and a long task would delay them. A broker connection in each
 pool process is no faster, and a task could block its heartbeats.
@@ -23,29 +27,24 @@ from __future__ import annotations
 
 import functools
 import math
-import os
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from billiard.einfo import ExceptionInfo
 from celery import bootsteps
-from celery.app.trace import fast_trace_task
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.worker import prefork, task_log
 from clusterkit.runtime.compat.worker.request import (
-    decoded_body,
     terminates_on_start,
     was_cancelled,
     was_revoked,
 )
 from clusterkit.runtime.core.config import profiles
-from clusterkit.runtime.core.store import offers
-from clusterkit.runtime.worker.execute import fast_path, hand_over, runs
+from clusterkit.runtime.worker.execute import batch_job, fast_path, runs
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.protocols import Settling
 from clusterkit.runtime.worker.settle import commits, requeue
@@ -53,15 +52,13 @@ from clusterkit.runtime.worker.settle import commits, requeue
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from clusterkit.runtime.worker.execute.batch_job import Digest, Outcome, Record
     from clusterkit.runtime.worker.execute.error_boundary import ErrorBoundary
     from clusterkit.runtime.worker.execute.fast_path import FastPath, Totals
     from clusterkit.runtime.worker.node.adaptive_prefetch import Sample
 
 logger = get_logger(__name__)
 
-#: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
-#: idles for about a millisecond between batches, which is too much at 90 % load with 0.02.
-SPAN: Final = 0.05
 #: A task takes the fast path if the busy pool would finish one every so many seconds, or more often. At lower
 #: rates the main process has time to parse the messages while tasks run, which starts them sooner: with two
 #: processes and tasks of 10 ms, the pool's capacity was 2.5 % higher.
@@ -73,89 +70,17 @@ _MAX_BATCHES: Final = 256
 #: Seconds that a task may wait before its arrival is logged and reported to Flower.
 _MAX_UNREPORTED: Final = 0.5
 
-#: Whether the tracer returned, and its return value or the `ExceptionInfo` of what it raised. Then the
-#: summary of a success on the fast path.
-Outcome = tuple[bool, Any, fast_path.Summary | None]
-#: A finished task: process id, start and end on the monotonic clock, outcome, unwritten log lines, and
-#: unstored result.
-Record = tuple[int, float, float, Outcome, list[str], offers.Write | None]
-#: The sum of a batch's records, if all are stored successes on the fast path: the totals, the unwritten log
-#: lines, the process id, and when the last of those tasks finished.
-Digest = tuple[fast_path.Totals, str, int, float]
-#: Created before the pool forks.
-_progress: Final[list[runs.Progress]] = []
-
 
 def _job_of(request: Any) -> tuple[Any, ...]:
     if type(request) is Delivery:
         return fast_path.job_of(request)
-    # The payload is decoded already, so the process need not decode it again.
-    return request.type, request.id, request.request_dict, decoded_body(request), None, None
+    # As in Celery, the process decodes the body again: the app may have changed the request's arguments.
+    body = request.body, request.content_type, request.content_encoding
+    return request.type, request.id, request.request_dict, *body
 
 
-def run(
-    slot: int | None,
-    jobs: list[tuple[Any, ...]],
-    shared: fast_path.Shared | None,
-    hands_over: bool | None = None,  # noqa: FBT001 - the pool passes arguments by position
-) -> tuple[float, float, Record, Digest | None]:
-    """Run a batch of tasks one after another in a pool process, until all are done or the batch is stopped.
-
-    Args:
-        slot: The index of the shared memory area (`Progress`) through which the main process gets the
-            outcome of every task but the last. None if the batch has only one task.
-        jobs: The tasks to run. Some may be AMQP messages that the main process has not decoded.
-        shared: The settings for decoding those messages, or None if there are no such messages.
-        hands_over: Whether the main process offers to store successes. None if it never does.
-
-    Returns:
-        The seconds that the tasks would have taken with that offer, those that the last task waited for the
-        store, the record of that task, and the sum of the records before it.
-    """
-    pid = os.getpid()
-    first_started = started = time.monotonic()
-    outcome: Any
-    summaries: list[Any] = []
-    earlier_lines: list[str] = []
-    avoidable = 0.0
-    for position, job in enumerate(fast_path.parse(shared, jobs) if shared else jobs):
-        lines: list[str] = []
-        offer = offers.Offer(bool(hands_over), started)
-        try:
-            offers.current.set(None if hands_over is None else offer)
-            if isinstance(job, fast_path.Call):
-                task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
-                outcome = (True, *fast_path.execute(job))
-            else:
-                if job and hands_over:  # the line must not precede the result
-                    task_log.succeeded.held, task_log.succeeded.held_id = lines, job[1]
-                outcome = (True, job and runs.in_pool_process(fast_trace_task, *job), None)
-        except Exception:  # noqa: BLE001 - as in billiard, the main process handles it
-            outcome = (False, runs.Failure(ExceptionInfo()), None)
-        finally:
-            task_log.succeeded.held = None
-            offers.current.set(None)
-        now = time.monotonic()
-        record = pid, started, now, outcome, lines, offer.write
-        if offer.could_hand_over and not hands_over:
-            avoidable += offer.waited
-        if (
-            slot is None
-            or position == len(jobs) - 1
-            or now - first_started > SPAN
-            or prefork.limits.reached()
-            # Its result is due before that of its next step, and proves after a crash that the step was sent.
-            or (offer.write and offer.has_next_steps)
-            or not _progress[slot].advance(record, first=not position)
-        ):
-            break
-        prefork.limits.tasks -= 1
-        summaries.append(None if offer.write else outcome[2])
-        earlier_lines += lines
-        started = now
-    is_plain = summaries and None not in summaries
-    digest = (fast_path.total(summaries), "".join(earlier_lines), pid, started) if is_plain else None
-    return now - first_started - avoidable, offer.waited, record, digest
+def _arrival(request: Any) -> int:
+    return int((request if type(request) is Delivery else request.message).delivery_tag)
 
 
 @dataclass(eq=False)
@@ -209,15 +134,15 @@ class Batches:
         sample: Sample | None = None,
         on_stall: Callable[[], None] | None = None,
     ) -> None:
-        if not _progress:
-            _progress.extend(runs.Progress() for _ in range(_MAX_BATCHES))
+        if not batch_job.progress:
+            batch_job.progress.extend(runs.Progress() for _ in range(_MAX_BATCHES))
         self._consumer, self._waiting = consumer, consumer.waiting
         self._max_size, self._max_wait = max_size, profiles.max_wait()
         self._sample, self._on_stall = sample, on_stall
         #: Slots of the pool that were requested and not granted yet.
         self._requested = 0
-        #: Unused indexes into `_progress`. That of a failed job is reused last: a process that exceeded its
-        #: time limit is killed only after its job has finished.
+        #: Unused indexes into `batch_job.progress`. That of a failed job is reused last: a process that
+        #: exceeded its time limit is killed only after its job has finished.
         self._free = deque(range(_MAX_BATCHES))
         #: Task name -> expected duration in seconds.
         self._seconds: dict[str, float] = {}
@@ -226,9 +151,7 @@ class Batches:
         #: When the last job was sent, and whether a call of `_watch` is scheduled.
         self._sent = time.monotonic()
         self._watching = False
-        self.commits = commits.for_node(consumer, self._settle_stored, self._show)
-        #: The writes that have completed a chord. Each waits for a process, ahead of all tasks.
-        self._chords: deque[offers.Write] = deque()
+        self.commits = commits.for_node(consumer, self)
 
     def short_task(self, name: str) -> Any:
         """Return the Celery task ``name`` if it is short and can use the fast path, otherwise None.
@@ -237,7 +160,7 @@ class Batches:
         without decoding it. Whether a task is short is judged by the duration of its earlier runs.
         """
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not self._consumer.is_stopping()
-        longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
+        longest = min(batch_job.SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
         is_short = self._seconds.get(name, math.inf) <= longest
         return self._consumer.fast_path[name] if is_running and is_short else None
 
@@ -259,6 +182,15 @@ class Batches:
         if self.commits:
             self.commits.synchronize()
         self.parse_waiting()
+
+    def collect(self) -> None:
+        """Settle the finished tasks of the running batches, or store their results. The batches go on."""
+        for batch in tuple(self._running.values()):
+            if batch.slot is None or not batch.requests[1:]:
+                continue
+            if count := batch_job.progress[batch.slot].collect():
+                batch.finished, batch.requests = batch.requests[:count], batch.requests[count:]
+                self._report_finished(batch)
 
     def parse_waiting(self) -> None:
         """Parse each raw message (`Delivery`) that waits for a pool process into a Celery ``Request``."""
@@ -314,7 +246,7 @@ class Batches:
 
     def _request_slots(self) -> None:
         slots = self._consumer.controller.semaphore
-        while self._requested < min(len(self._waiting) + len(self._chords), slots.initial_value):
+        while self._requested < min(len(self._waiting), slots.initial_value):
             self._requested += 1
             slots.acquire(self._send_next)
 
@@ -323,9 +255,7 @@ class Batches:
         if not self._free:  # the pool forgets unaccepted jobs when the connection is lost
             for job in self._running.keys() - prefork.jobs(self._consumer.pool).keys():
                 self._release(self._running.pop(job))
-        if self._chords:
-            self._send_chord(self._chords.popleft())
-        elif not (batch := self._next_batch()):
+        if not (batch := self._next_batch()):
             self._consumer.controller.semaphore.release()
         else:
             self._sent = time.monotonic()
@@ -335,20 +265,13 @@ class Batches:
                 self._send(batch)
         self._request_slots()
 
-    def _send_chord(self, write: offers.Write) -> None:
-        """Ask a process to finish a chord. If none does soon, the reconciler takes over."""
-        failed = functools.partial(logger.warning, "a chord is left to the reconciler: %s")
-        self._consumer.boundary.apply_unguarded(hand_over.finish_chord, args=(write,), error_callback=failed)
-        prefork.write_jobs(self._consumer.pool, self._consumer.hub)
-
     def _hands_over(self, requests: list[Any]) -> bool | None:
         """Return whether to offer to store the successes of a job, which gains only if a task follows."""
-        if not self.commits:
+        # With one process, a program can rely on the order, and learn by any means that a later task runs.
+        if not self.commits or self._consumer.controller.semaphore.initial_value == 1:
             return None
-        last = self._waiting[-1] if self._waiting else requests[-1] if requests[1:] else None
-        # Long tasks could take every process, and a chord that a commit completes needs one.
-        is_short = last is not None and self._seconds.get(last.type, math.inf) < offers.LONGEST
-        return is_short and not self.commits.is_late
+        self.commits.listen()
+        return bool(self._waiting or requests[1:]) and not self.commits.is_late
 
     def _next_batch(self) -> list[Any]:
         batch: list[Any] = []
@@ -366,7 +289,7 @@ class Batches:
             is_parsed = type(request) is not Delivery
             # A redelivered task may have crashed a whole node, and would take its batch along again.
             alone = is_parsed and (request.delivery_info["redelivered"] or self._needs_own_job(request))
-            if batch and (alone or seconds > SPAN or limit != batch_limit):
+            if batch and (alone or seconds > batch_job.SPAN or limit != batch_limit):
                 break
             waiting.popleft()
             if is_parsed and request.revoked():
@@ -392,7 +315,7 @@ class Batches:
         batch = Batch(self._free.popleft() if len(requests) > 1 else None, requests)
         limit = requests[0].task.time_limit or prefork.inner(self._consumer.pool).timeout
         if batch.slot is not None:
-            _progress[batch.slot].open(len(requests))
+            batch_job.progress[batch.slot].open(len(requests))
 
         def accepted(pid: int, time_accepted: float) -> None:
             batch.since = time.monotonic()
@@ -426,14 +349,14 @@ class Batches:
             accept, events = self._consumer.task_consumer.accept, self._consumer.event_dispatcher
             shared = fast_path.shared_state(accept, events, requests)
         result = self._consumer.boundary.apply_unguarded(
-            run,
+            batch_job.run,
             args=(batch.slot, [_job_of(each) for each in requests], shared, self._hands_over(requests)),
             accept_callback=accepted,
             callback=returned,
             error_callback=lambda why: finish((False, why, None)),
             timeout_callback=functools.partial(self._timed_out, batch, limit),
             # No task starts after SPAN, so the last one gets its full time limit.
-            timeout=limit + SPAN if limit and len(requests) > 1 else limit,
+            timeout=limit + batch_job.SPAN if limit and len(requests) > 1 else limit,
             correlation_id=requests[0].id,
         )
         if result is None:  # the pool is closed; the broker requeues the messages when the connection closes
@@ -459,26 +382,30 @@ class Batches:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
         requests, batch.requests = batch.requests, batch.requests[:1]
-        count = _progress[batch.slot].stop()
+        count = batch_job.progress[batch.slot].stop()
         batch.finished = requests[:count]
         batch.requests = [requests[count]]
         return requests[count + 1 :]
 
     def _stop(self, batch: Batch, digest: Digest | None = None) -> list[Any]:
         unstarted = self._cut(batch)
+        self._report_finished(batch, digest)
+        return unstarted
+
+    def _report_finished(self, batch: Batch, digest: Digest | None = None) -> None:
         finished, batch.finished = batch.finished, []
         if not finished or batch.slot is None:
-            return unstarted
+            return
+        is_whole = not batch.settled  # the digest covers the whole batch
         batch.settled += [request.type for request in finished]
-        if digest and self._consumer.settle_unparsed(finished, digest[0]):
+        if digest and is_whole and self._consumer.settle_unparsed(finished, digest[0]):
             task_log.write([digest[1]])
             batch.start = digest[2:]
         else:
-            records = _progress[batch.slot].records(len(finished))
+            records = batch_job.progress[batch.slot].records(len(finished))
             self._finish(finished, records)
             batch.start = records[-1][0], records[-1][2]
         self._start(batch.requests[0], batch.start)
-        return unstarted
 
     def _finish(self, requests: list[Any], records: list[Record]) -> None:
         """Settle the finished ``requests``, except those whose results must be stored first."""
@@ -492,7 +419,8 @@ class Batches:
         if unstored and self.commits:
             self.commits.add(unstored)
 
-    def _settle_stored(self, successes: list[commits.Success]) -> None:
+    def settle_stored(self, successes: list[commits.Success]) -> None:
+        """Settle the messages of ``successes`` after their commit."""
         task_log.write([line for success in successes for line in success.lines])
         plain = {each.request: each.outcome[2] for each in successes if type(each.request) is Delivery}
         plain = {delivery: summary for delivery, summary in plain.items() if summary}
@@ -501,13 +429,12 @@ class Batches:
             if not (is_bulk and success.request in plain):
                 self._settle(success.request, success.start, success.outcome)
         if self._consumer.blueprint.state == bootsteps.RUN:
-            self._chords.extend(each.write for each in successes if each.completes_chord)
-            self._request_slots()
             self._fit_prefetch()
         if self._sample:
             self._sample.add_wait(time.monotonic() - successes[-1].since)
 
-    def _show(self, success: commits.Success) -> None:
+    def show(self, success: commits.Success) -> None:
+        """Make the task of a late ``success`` count as running."""
         request = success.request = self._parsed(success.request)
         if type(request) is not Delivery:
             request.has_returned = True
@@ -558,7 +485,10 @@ class Batches:
         if self._consumer.blueprint.state != bootsteps.RUN:
             requeue.requeue(self._consumer, self._parse(requests)[0])
         elif requests:
-            self._waiting.extendleft(reversed(requests))
+            last, requests = _arrival(requests[-1]), [*requests]
+            while self._waiting and _arrival(self._waiting[0]) < last:  # from another batch
+                requests.append(self._waiting.popleft())
+            self._waiting.extendleft(sorted(requests, key=_arrival, reverse=True))
             self._request_slots()
             self._watch_soon()
 

@@ -27,7 +27,6 @@ from clusterkit.runtime.compat.internals import snapshot, worker_lost
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, prefork
 from clusterkit.runtime.compat.worker.consumer import intercept_jobs
-from clusterkit.runtime.compat.worker.request import decoded_body
 from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
 from clusterkit.runtime.worker.settle.failures import HardTimeLimit
@@ -93,8 +92,6 @@ class ErrorBoundary:
         if pool.uses_semaphore and is_task:
             target, args = runs.in_pool_process, (target, *args)
         elif not pool.uses_semaphore:
-            if target is fast_trace_task:  # avoid decoding the body again
-                args = (*args[:3], decoded_body(request), None, None)
             if is_task:
                 # A coroutine, whose request stands in for the pool, runs in the event loop's thread.
                 is_shared = pool.is_green or hasattr(request, "terminate_job")

@@ -1,45 +1,34 @@
 """Decides whether a pool process may leave the storing of a success to the main process (`settle.commits`).
 
-It may only if no code of the app follows the write, because that code could read, forget or announce the
-result. A write by the task's own code is never handed over.
+It may only if Celery's tracer calls no code of the app after the write, because that code could announce the
+result by any means. `offers.catch_up` covers whatever follows in the same process through Celery. A write by
+the task's own code is never handed over.
 
-A chord's member that is handed over can turn out to be the last. Its run has ended by then, so another job
-sends the body (`finish_chord`). That job has the member's request, but nothing that the app has set up for
-the run. A member with such a context therefore counts itself.
+A chord's body gets whatever context the app has set up for the run that sends it. So the store refuses a
+handed-over count that would complete a chord, and that task runs again. To spare it that, a member is handed
+over only if its process runs another member next, which ends only after the commit (`batch_job.run`).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from celery import current_app, signals
+from celery import signals
 from celery.loaders.base import BaseLoader
 
 from clusterkit.runtime.compat.worker import tracer
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.config.task_keys import is_unique
-from clusterkit.runtime.core.publish import chord_bodies
-from clusterkit.runtime.core.store import offers, task_context
+from clusterkit.runtime.core.store import offers
 from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.node import start_up
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 _AFTER_THE_WRITE: Final = ("task_success", "task_postrun")
-#: The signals whose receivers can give a chord's body the context of its last member.
-_OF_A_CONTEXT: Final = ("task_prerun", "before_task_publish", "after_task_publish")
-#: Receivers of those signals that keep no context.
-_WITHOUT_CONTEXT: Final = ("celery.fixups.", "clusterkit.runtime.")
-#: The members before this one count themselves. They write the chord's record, and a small chord would gain
-#: less than the job for its body costs.
-FIRST_MEMBER: Final = 16
 
 
 def obstacle(task: Any) -> str:
     """Return the feature, such as "on_success", for which ``task`` stores its own results, or ""."""
-    return own_obstacle(task) or _receiver(_AFTER_THE_WRITE, start_up.SHARES_NOTHING)
+    return own_obstacle(task) or _receiver()
 
 
 def own_obstacle(task: Any) -> str:
@@ -57,11 +46,13 @@ def own_obstacle(task: Any) -> str:
     return next((name for name, applies in obstacles.items() if applies), "")
 
 
-def _receiver(names: Iterable[str], harmless: tuple[str, ...]) -> str:
-    """Describe a receiver of the signals ``names`` whose name starts with none of ``harmless``."""
-    connected = [name for name in names if getattr(signals, name).receivers]
+def _receiver() -> str:
+    """Describe a receiver of the app that follows the write."""
+    connected = [name for name in _AFTER_THE_WRITE if getattr(signals, name).receivers]
+    if not connected:
+        return ""
     descriptions = (text for _, text in start_up.receivers(connected))
-    return next((text for text in descriptions if not text.startswith(harmless)), "") if connected else ""
+    return next((text for text in descriptions if not text.startswith(start_up.SHARES_NOTHING)), "")
 
 
 def allow(task: Any, request: Any) -> None:
@@ -69,35 +60,10 @@ def allow(task: Any, request: Any) -> None:
 
     The caller has checked `own_obstacle`.
     """
-    if (offer := offers.current.get()) and _may_hand_over(task, request):
-        offer.key = task.backend.get_key_for_task(request.id)
-        offer.has_next_steps = bool(request.chain or request.callbacks)
-
-
-def _may_hand_over(task: Any, request: Any) -> bool:
     # A redelivery has fewer deliveries left, and its earlier commit may have failed.
-    if (request.delivery_info or {}).get("redelivered") or _receiver(
-        _AFTER_THE_WRITE, start_up.SHARES_NOTHING
+    if (
+        (offer := offers.current.get())
+        and not (request.delivery_info or {}).get("redelivered")
+        and not _receiver()
     ):
-        return False
-    if not request.chord:
-        return True
-    if not isinstance(request.group_index, int) or request.group_index < FIRST_MEMBER:
-        return False
-    return not (
-        masking.running.get()
-        or tracer.has_custom(task, "before_start")
-        or _receiver(_OF_A_CONTEXT, _WITHOUT_CONTEXT)
-        or task_context.current(task.app).headers
-    )
-
-
-def finish_chord(write: offers.Write) -> None:
-    """Send the body of the chord that ``write`` has completed, or fail the chord. Runs in a pool process."""
-    backend: Any = current_app.backend
-    whole, request, _ = backend.member_of(write)
-    task = current_app.tasks[request.task]
-    masking.running.set(masking.NO_SECRETS)
-    with tracer.running(task, request):
-        request.chord = chord_bodies.guarded(task, request, request.chord)
-        backend.finish_chord(whole, request, is_late=True)
+        offer.key = task.backend.get_key_for_task(request.id)

@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 #: Bytes per unit of `ru_maxrss`.
 _RSS_UNIT: Final = 1 if sys.platform == "darwin" else 1_024
 #: Bytes for the outcomes of one batch. A success takes 0.1 to 5 KB; a batch ends early when they run out.
-JOURNAL_SIZE: Final = 128 * 1024
+JOURNAL_SIZE: Final = 256 * 1024
+#: Seconds that the main process waits for a reservation to end. Its process may have died.
+_LONGEST_RESERVATION: Final = 1.0
 
 
 class Result(tuple[Any, ...]):  # noqa: SLOT001 - a tuple cannot have a slot
@@ -110,39 +112,60 @@ class Progress:
 
     def __init__(self) -> None:
         self._tokens = get_context("fork").Semaphore(0)
+        self._unreserved = get_context("fork").Semaphore(0)
         self._journal = mmap.mmap(-1, JOURNAL_SIZE)
-        self._issued = 0
+        self._issued = self._collected = 0
 
     def open(self, tasks: int) -> None:
         """Allow the pool process to run a new batch of ``tasks`` tasks. Called in the main process."""
         self._take_tokens()
-        self._issued = tasks - 1
+        self._issued, self._collected = tasks - 1, 0
+        self._journal.seek(0)
         for _ in range(self._issued):
             self._tokens.release()
+        if not self._unreserved.get_value():
+            self._unreserved.release()
 
-    def advance(self, record: tuple[Any, ...], *, first: bool) -> bool:
+    def begin(self) -> None:
+        """Start to record a new batch. Called in the pool process."""
+        self._journal.seek(0)
+
+    def reserve(self) -> bool:
+        """Make certain that the next `advance` succeeds, or return False. It needs `release` afterwards."""
+        if self._journal.tell() > JOURNAL_SIZE // 2 or not self._unreserved.acquire(block=False):
+            return False
+        if not (has_token := bool(self._tokens.get_value())):
+            self.release()
+        return has_token
+
+    def release(self) -> None:
+        """End a reservation, so that the main process can stop the batch again."""
+        self._unreserved.release()
+
+    def advance(self, record: tuple[Any, ...]) -> bool:
         """Write a finished task's outcome to shared memory. Return whether the batch's next task may start.
 
-        The pool process calls this after a task. ``first`` is true for the first task of the batch.
+        The pool process calls this after a task.
         """
-        if first:
-            self._journal.seek(0)
         try:
             self._journal.write(pickle.dumps(record))
         except ValueError:  # the journal is full, so this outcome becomes the job's result
             return False
         return self._tokens.acquire(block=False)
 
+    def collect(self) -> int:
+        """Return how many more tasks have finished since the last call. The batch goes on."""
+        before, self._collected = self._collected, self._issued - self._tokens.get_value()
+        return self._collected - before
+
     def stop(self) -> int:
-        """Keep the batch from starting more tasks. Return the index of the last task that it has started."""
-        return self._issued - self._take_tokens()
+        """Keep the batch from starting more tasks. Return how many have finished since the last `collect`."""
+        self._unreserved.acquire(timeout=_LONGEST_RESERVATION)
+        self._issued -= self._take_tokens()
+        return self.collect()
 
     def records(self, count: int) -> list[Any]:
-        """Read the outcomes of the batch's first ``count`` tasks from shared memory.
-
-        Those tasks must have finished. Call `stop` first, and pass its return value as ``count``.
-        """
-        self._journal.seek(0)
+        """Read the next ``count`` outcomes from shared memory. Pass the value of `collect` or `stop`."""
         return [pickle.load(self._journal) for _ in range(count)]  # noqa: S301 - from our own pool process
 
     def _take_tokens(self) -> int:

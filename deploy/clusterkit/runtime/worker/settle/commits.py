@@ -9,6 +9,9 @@ late makes its task count as running, as if its process still waited for the sto
 cancelled, and requeued at its hard time limit or the stop timeout like any other. Meanwhile the pool
 processes store their own results, so they wait too.
 
+A pool process can request a commit and wait for it (`offers.catch_up`). The main process then takes the
+finished tasks from all batches, and the thread announces the time of that once they are stored.
+
 Skipping only the wait for replicas would gain little, because the store flushes before each reply.
 """
 
@@ -21,7 +24,7 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
@@ -32,15 +35,11 @@ from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.compat.worker.request import was_cancelled
 from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
+from clusterkit.runtime.core.store import offers
 from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.util import forks
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.runtime.core.store.offers import Write
 
 logger = get_logger(__name__)
 
@@ -64,11 +63,10 @@ class Success:
     outcome: Any
     lines: list[str]
     """Its unwritten log lines."""
-    write: Write
+    write: offers.Write
     since: float = field(default_factory=time.monotonic)
     """When the main process received it."""
     is_stored: bool = False
-    completes_chord: bool = False
 
     @property
     def is_abandoned(self) -> bool:
@@ -82,29 +80,40 @@ class Success:
 class _Consumer(Connected, PoolOwner, Settling, Protocol): ...
 
 
-class Commits:
-    """Stores the successes of a prefork node, from a thread that starts at the first one.
+class Batches(Protocol):
+    """The source of the successes. None of these methods is called in the thread that stores them."""
 
-    ``settle`` gets those that are stored, and those whose outcome has become a requeue. ``show`` gets one
-    that is late, and must give it a ``Request`` that counts as running. Neither is called in that thread.
+    def collect(self) -> None:
+        """Add the successes of the running batches, without stopping them."""
+
+    def settle_stored(self, successes: list[Success]) -> None:
+        """Settle the successes that are stored, and those whose outcome has become a requeue."""
+
+    def show(self, success: Success) -> None:
+        """Give a success that is late a ``Request`` that counts as running."""
+
+
+class Commits:
+    """Stores the successes of ``batches``, from a thread that starts at the first one.
+
+    Create this object before the pool forks.
     """
 
-    def __init__(
-        self, consumer: _Consumer, settle: Callable[[list[Success]], None], show: Callable[[Success], None]
-    ) -> None:
-        self._consumer, self._settle, self._show = consumer, settle, show
+    def __init__(self, consumer: _Consumer, batches: Batches) -> None:
+        self._consumer, self._batches = consumer, batches
+        #: Its pipe also reports a finished commit. Before kombu 5.7, `call_soon` does not wake the loop.
+        self._backlog = offers.backlog = offers.Backlog()
+        self._is_started = False
         #: The successes that are not settled, oldest first.
         self.pending: dict[Success, None] = {}
         #: The number of results stored so far.
         self.count = 0
         # No lock guards these, because a cold shutdown's signal handler can interrupt any method.
-        self._unstored: queue.SimpleQueue[list[Success]] = queue.SimpleQueue()
+        self._unstored: queue.SimpleQueue[tuple[list[Success], float]] = queue.SimpleQueue()
         self._done: deque[list[Success]] = deque()
         #: During a shutdown, another thread fires the timers.
         self._settling = threading.RLock()
         self._working = threading.RLock()
-        #: A pipe that wakes the event loop. Before kombu 5.7, `call_soon` does not.
-        self._pipe: tuple[int, int] | None = None
         consumer.timer.call_repeatedly(LATE, self._watch)
 
     @property
@@ -118,18 +127,24 @@ class Commits:
             if type(success.request) is not Delivery:
                 success.request.has_returned = True
             self.pending[success] = None
-        self._unstored.put(successes)
-        if self._pipe is None:
-            self._pipe = os.pipe()
-            os.set_blocking(self._pipe[0], False)
-            forks.wait_for(self._working)
-            arguments = Backend(app=self._consumer.app), self._pipe[1]  # connections that no child uses
-            threading.Thread(target=self._run, args=arguments, name="commits", daemon=True).start()
-        hub = self._consumer.hub
+        self._enqueue(successes)
         if self._consumer.blueprint.state != bootsteps.RUN:  # the event loop has stopped
             self.synchronize()
-        elif self._pipe[0] not in hub.readers:  # a lost connection removes it
-            hub.add_reader(self._pipe[0], self._on_readable, self._pipe[0])
+        else:
+            self.listen()
+
+    def listen(self) -> None:
+        """Make the event loop read the pipe. A lost connection removes its readers."""
+        if (pipe := self._backlog.pipe[0]) not in self._consumer.hub.readers:
+            self._consumer.hub.add_reader(pipe, self._on_readable)
+
+    def _enqueue(self, successes: list[Success], collected_at: float = 0.0) -> None:
+        self._unstored.put((successes, collected_at))
+        if not self._is_started:
+            self._is_started = True
+            forks.wait_for(self._working)
+            backend = Backend(app=self._consumer.app)  # connections that no child uses
+            threading.Thread(target=self._run, args=(backend,), name="commits", daemon=True).start()
 
     def synchronize(self) -> None:
         """Settle the pending successes, or make them count as running if the store is late."""
@@ -140,11 +155,17 @@ class Commits:
             self._collect()
         with self._settling:
             for success in tuple(self.pending):
-                self._show(success)
+                self._batches.show(success)
 
-    def _on_readable(self, pipe: int) -> None:
-        with contextlib.suppress(BlockingIOError):
-            os.read(pipe, 4_096)
+    def _on_readable(self) -> None:
+        try:
+            is_requested = offers.REQUEST in os.read(self._backlog.pipe[0], 65_536)
+        except BlockingIOError:
+            is_requested = False
+        if is_requested:
+            now = time.monotonic()
+            self._batches.collect()
+            self._enqueue([], now)
         self._collect()
 
     def _collect(self) -> None:
@@ -157,16 +178,16 @@ class Commits:
                         self.count += 1
                     else:
                         success.outcome, success.lines = (False, _requeue(), None), []
-                self._settle(group)
+                self._batches.settle_stored(group)
 
     def _watch(self) -> None:
         """Make the tasks with late results count as running, and requeue them at their hard time limit."""
-        self._collect()
+        self._on_readable()  # during a shutdown, the event loop does not
         now = time.monotonic()
         default_limit = getattr(prefork.inner(self._consumer.pool), "timeout", None)
         with self._settling:
             for success in [each for each in tuple(self.pending) if now - each.since > LATE]:
-                self._show(success)
+                self._batches.show(success)
                 request = success.request
                 limit = request.task.time_limit or default_limit
                 is_held = type(request) is not Delivery and not (
@@ -175,15 +196,19 @@ class Commits:
                 if is_held and limit and now - success.start[1] > limit:
                     self._consumer.settle(request, request.on_timeout, False, limit)  # noqa: FBT003 - not soft
 
-    def _run(self, backend: Backend, pipe: int) -> None:
+    def _run(self, backend: Backend) -> None:
         while True:
-            group = [*self._unstored.get()]
+            successes, collected_at = self._unstored.get()
+            group = [*successes]
             while len(group) < _FULL_GROUP and not self._unstored.empty():
-                group += self._unstored.get()
+                successes, later = self._unstored.get()
+                group, collected_at = group + successes, max(collected_at, later)
             while group:
-                group = self._commit(backend, group, pipe)
+                group = self._commit(backend, group)
+            if collected_at:
+                self._backlog.stored_until[0] = collected_at
 
-    def _commit(self, backend: Backend, group: list[Success], pipe: int) -> list[Success]:
+    def _commit(self, backend: Backend, group: list[Success]) -> list[Success]:
         """Store ``group`` together, and then the first success that this leaves out. Return the others."""
         wanted = [success for success in group if not success.is_abandoned]
         try:
@@ -196,10 +221,10 @@ class Commits:
                 success.is_stored = is_stored
         left = [success for success in wanted if not success.is_stored]
         unfinished = set(left)
-        self._report([success for success in group if success not in unfinished], pipe)
+        self._report([success for success in group if success not in unfinished])
         if left:
             self._commit_alone(backend, left[0])
-            self._report(left[:1], pipe)
+            self._report(left[:1])
         return left[1:]
 
     def _commit_alone(self, backend: Backend, success: Success) -> None:
@@ -208,8 +233,7 @@ class Commits:
         def attempt() -> None:
             if not success.is_abandoned:
                 with self._working, without_retries():
-                    success.completes_chord = backend.store_handed_over(success.write)
-                success.is_stored = True
+                    success.is_stored = backend.store_handed_over(success.write)
 
         try:
             backend.ensure(attempt, ())
@@ -219,21 +243,20 @@ class Commits:
                 "Task %s[%s] is requeued: the result store failed", success.request.type, task_id
             )
 
-    def _report(self, successes: list[Success], pipe: int) -> None:
+    def _report(self, successes: list[Success]) -> None:
         if successes:
             self._done.append(successes)
-            os.write(pipe, b"\0")
+            with contextlib.suppress(BlockingIOError):  # the loop has enough to wake it
+                os.write(self._backlog.pipe[1], b"\0")
 
 
-def for_node(
-    consumer: _Consumer, settle: Callable[[list[Success]], None], show: Callable[[Success], None]
-) -> Commits | None:
+def for_node(consumer: _Consumer, batches: Batches) -> Commits | None:
     """Return the `Commits` of a node, or None if its pool processes always store their own results.
 
     They do if a queue's delivery limit is low, because a crash could then dead-letter finished tasks.
     """
     is_cluster_store = type(consumer.app.backend) is Backend
-    return Commits(consumer, settle, show) if is_cluster_store and FIXED_VARIABLE not in os.environ else None
+    return Commits(consumer, batches) if is_cluster_store and FIXED_VARIABLE not in os.environ else None
 
 
 def _requeue() -> ExceptionInfo:

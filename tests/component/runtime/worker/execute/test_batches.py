@@ -10,6 +10,7 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
 from clusterkit.runtime.core.store import rejections
-from clusterkit.runtime.worker.execute import batches, revokes, runs
+from clusterkit.runtime.worker.execute import batch_job, batches, revokes, runs
 from clusterkit.runtime.worker.execute.runs import Progress
 from tests.support.fakes.steppedworker import TASKS, Start, Worker
 from tests.support.harness import eventually
@@ -33,7 +34,7 @@ def start(start_worker: Start, monkeypatch: pytest.MonkeyPatch) -> Start:
 
     def start(processes: int = 1, span: float = 100.0, max_wait: float = 3_600) -> Worker:
         monkeypatch.setenv(WAIT_VARIABLE, str(max_wait))
-        monkeypatch.setattr(batches, "SPAN", span)
+        monkeypatch.setattr(batch_job, "SPAN", span)
         worker = start_worker("prefork", processes)
         worker.batches._seconds = dict.fromkeys(TASKS.keys() - {"new", "gate"}, 0.001) | {"long": 1_000.0}
         return worker
@@ -65,7 +66,7 @@ def test_leaves_busy_processes_their_share(start: Start) -> None:
 
 
 def test_batches_tasks_of_ten_milliseconds(start: Start) -> None:
-    worker = start(span=batches.SPAN)
+    worker = start(span=batch_job.SPAN)
     worker.batches._seconds["short"] = 0.0105
     assert worker.batch("a b c d e f") == ["a", "b", "c", "d"]
 
@@ -378,7 +379,7 @@ def test_a_parsed_message_crosses_at_most_fifteen_runtime_modules(start: Start) 
     assert crossed <= MESSAGE_PATH | {"request"}
 
 
-def test_a_message_on_the_fast_path_crosses_only_eight_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_ten_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -401,10 +402,12 @@ def test_a_message_on_the_fast_path_crosses_only_eight_more_modules(
         with runtime_modules() as crossed:
             deliver("b c d")
             worker.until(lambda: consumer.fast_path_count == 4)
-            batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
+            batch_job.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
     assert crossed - MESSAGE_PATH == {
+        "batch_job",
+        "retries",
         "log_lines",
         "offers",
         "fast_path",
@@ -448,8 +451,45 @@ def test_the_fast_path_masks_each_result_with_the_secrets_of_its_own_arguments(
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:
     progress = Progress()
     progress.open(3)
-    assert not progress.advance((1, 0.0, 0.0, (True, "x" * runs.JOURNAL_SIZE, None), []), first=True)
+    assert not progress.advance((1, 0.0, 0.0, (True, "x" * runs.JOURNAL_SIZE, None), []))
     assert progress.stop() == 0
+
+
+def test_a_batch_goes_on_after_its_outcomes_were_collected() -> None:
+    progress = Progress()
+    progress.open(5)
+    for names in ("ab", "c"):
+        if not (pid := os.fork()):  # it has its own position in the journal, which is where this one has read
+            os._exit(not all(progress.advance((name,)) for name in names))
+        assert os.waitpid(pid, 0)[1] == 0
+        count = progress.collect() if names == "ab" else progress.stop()
+        assert progress.records(count) == [(name,) for name in names]
+    assert not progress.advance(("d",))
+
+
+def test_a_stop_waits_for_the_task_that_a_process_has_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runs, "_LONGEST_RESERVATION", 3_600)
+    progress = Progress()
+    progress.open(3)
+    assert progress.reserve()
+    with ThreadPoolExecutor() as main:
+        stopped = main.submit(progress.stop)
+        assert wait([stopped], timeout=0.1).not_done
+        assert progress.advance(("a",))
+        progress.release()
+        assert stopped.result() == 1
+    assert not progress.reserve()
+
+
+def test_tasks_that_two_batches_return_keep_their_order(start: Start) -> None:
+    """Otherwise, tasks that wait for an earlier one could take every process."""
+    worker = start()
+    worker.occupy()
+    worker.send("a b c d e")
+    a, b, c, d = (worker.consumer.waiting.popleft() for _ in range(4))
+    worker.batches._put_back([a, b])
+    worker.batches._put_back([c, d])
+    assert worker.next_job() == ["a", "b", "c", "d", "e"]
 
 
 def test_records_survive_the_process_that_wrote_them() -> None:
@@ -457,7 +497,7 @@ def test_records_survive_the_process_that_wrote_them() -> None:
     progress.open(4)
     if not (pid := os.fork()):
         for record in records:
-            progress.advance(record, first=record is records[0])
+            progress.advance(record)
         os._exit(1)
     os.waitpid(pid, 0)
     assert progress.records(progress.stop()) == records

@@ -12,7 +12,7 @@ from celery.worker import state
 
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.contract.attempts import State
-from clusterkit.runtime.worker.execute import batches
+from clusterkit.runtime.worker.execute import batch_job
 from tests.support.fakes import steppedworker
 from tests.support.fakes.steppedworker import TASKS, Start, Worker, step
 
@@ -30,7 +30,7 @@ def stubborn(folder: str, name: str, action: str) -> None:
 @pytest.fixture(params=["prefork", "unbatched"])
 def worker(request: pytest.FixtureRequest, start_worker: Start, monkeypatch: pytest.MonkeyPatch) -> Worker:
     """A worker with one process, which has run `a`, is running `b`, and has yet to run `c`."""
-    monkeypatch.setattr(batches, "SPAN", 100.0)
+    monkeypatch.setattr(batch_job, "SPAN", 100.0)
     monkeypatch.setattr(steppedworker, "step", stubborn)
     started = start_worker(request.param)
     started.record_events()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from amqp import spec
 
-from clusterkit.runtime.worker.execute import batches, revokes
+from clusterkit.runtime.worker.execute import batch_job, batches, revokes
 from clusterkit.runtime.worker.node.drain import Drain
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ def test_a_task_of_the_fast_path_is_acknowledged_at_once_during_a_shutdown(
     start_worker: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
-    monkeypatch.setattr(batches, "SPAN", 100.0)
+    monkeypatch.setattr(batch_job, "SPAN", 100.0)
     monkeypatch.setattr(revokes, "marks", bytearray(revokes.MARKS) + b"\1")  # the revoked ids are loaded
     worker, methods = start_worker(), list[Any]()
     consumer = worker.consumer

@@ -58,7 +58,7 @@ def test_a_refused_group_is_not_confirmed(store: Store, backend: Any) -> None:
 
 def test_a_group_confirms_no_member_that_its_script_has_not_counted(backend: Any) -> None:
     plain, member = writes(backend, 2)
-    member = member._replace(command=[b"EVAL", b"return 0", b"0"], member=b"fields")
+    member = member._replace(command=[b"EVAL", b"return 0", b"0"], is_member=True)
     assert backend.try_group([member, plain]) == [False, True]
 
 

@@ -10,23 +10,22 @@ from typing import Any
 import pytest
 from celery import Celery, _state, signals
 from celery.app import trace
-from celery.canvas import Signature
 from celery.loaders.app import AppLoader
 
 from clusterkit.runtime.compat.worker import tracer
-from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.core.store import backend, offers
-from clusterkit.runtime.core.store.chord_state import CLAIMED, COUNT_DIGEST, RENEW, ChordState
-from clusterkit.runtime.core.store.task_context import TaskContext
+from clusterkit.runtime.core.store.chord_state import COUNT_DIGEST
 from clusterkit.runtime.worker import wrappers
-from clusterkit.runtime.worker.execute import batches, hand_over, revokes, runs
+from clusterkit.runtime.worker.execute import batch_job, hand_over, revokes, runs
 from tests.support.servers.resultstore import cluster_file
 
 BODY = {"task": "echo", "args": [], "kwargs": {}, "options": {"task_id": "body"}}
-MEMBER = {"group": "header", "group_index": hand_over.FIRST_MEMBER}
+MEMBER = {"group": "header", "group_index": 0}
 
 
-def echo(value: Any = 1, **_: Any) -> Any:
+def echo(value: Any = 1, *, contacts: bool = False, **_: Any) -> Any:
+    if contacts:
+        offers.catch_up()
     return value
 
 
@@ -37,18 +36,31 @@ class Process:
         self.app, self.own = app, list[bytes]()
 
     def run(self, *calls: dict[str, Any], hands_over: bool | None = True, **options: Any) -> Any:
-        """Run the task `echo` with ``options``, and return the last record's write."""
+        """Run the task `echo` with ``options``, and return the write that the last call has handed over."""
+        return self.run_batch(*calls or [{}], hands_over=hands_over, **options)[-1]
+
+    def run_batch(self, *calls: dict[str, Any], hands_over: bool | None = True, **options: Any) -> list[Any]:
+        """Like `run`, but return the write of each call."""
         task = self.app.task(echo, name="echo", shared=False, lazy=False, **{"acks_late": True, **options})
         trace.setup_worker_optimizations(self.app, "unit")
         task.__trace__ = trace.build_tracer("echo", task, app=self.app)
         wrappers.install(self.app, "unit", in_pool_process=True)
-        jobs = [self._job(f"id{number}", **call) for number, call in enumerate(calls or [{}])]
-        result = batches.run(0 if jobs[1:] else None, jobs, None, hands_over)
-        *_, record, _ = pickle.loads(pickle.dumps(result))  # noqa: S301
-        returned, (failed, *_), _ = record[3]
-        assert (returned, failed) == (True, 0)
-        assert bool(record[5]) != bool(self.own), "the result is stored once"
-        return record[5]
+        task.__trace__ = self.around(task.__trace__)
+        jobs = [self._job(f"id{number}", **call) for number, call in enumerate(calls)]
+        (progress,) = batch_job.progress
+        progress.open(len(jobs))
+        *_, last, _ = pickle.loads(pickle.dumps(batch_job.run(0, jobs, None, hands_over)))  # noqa: S301
+        progress.begin()
+        records = [*progress.records(progress.stop()), last]
+        assert [(returned, failed) for *_, (returned, (failed, *_), _), _, _ in records] == [(True, 0)] * len(
+            jobs
+        )
+        assert sum(bool(record[5]) for record in records) + len(self.own) == len(jobs), "each is stored once"
+        return [record[5] for record in records]
+
+    def around(self, run: Any) -> Any:
+        """Wrap the tracer, as a monitoring library does."""
+        return run
 
     def _job(self, task_id: str, value: Any = 1, kwargs: Any = None, **fields: Any) -> tuple[Any, ...]:
         embed = {"chord": BODY if "group" in fields else None}
@@ -69,6 +81,10 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
     monkeypatch.setattr(backend.Backend, "try_together", record)
     monkeypatch.setattr(revokes, "marks", bytearray(revokes.MARKS) + b"\1")  # the revoked ids are loaded
     monkeypatch.setattr(offers, "LONGEST", 3_600)
+    monkeypatch.setattr(offers, "backlog", backlog := offers.Backlog())
+    backlog.stored_until[0] = 1e18  # no main process is needed
+    monkeypatch.setattr(batch_job, "SPAN", 3_600)
+    monkeypatch.setattr(batch_job, "progress", [runs.Progress()])
     monkeypatch.setattr(trace, "task_has_custom", trace.task_has_custom)
     tracer.patch_tracer_builder()
     for name in ("task_prerun", "task_postrun", "task_success", "before_task_publish", "after_task_publish"):
@@ -126,74 +142,34 @@ def test_stores_the_result_before_a_receiver_of_the_app(
     )
 
 
-@pytest.mark.parametrize("shortest", [0, 3_600])
-def test_a_step_that_is_handed_over_ends_its_batch(
-    process: Process, monkeypatch: pytest.MonkeyPatch, shortest: int
-) -> None:
-    monkeypatch.setattr(offers, "_SHORTEST_STEP", shortest)
-    monkeypatch.setattr(batches, "SPAN", 3_600)
-    monkeypatch.setattr(batches, "_progress", [progress := runs.Progress()])
-    monkeypatch.setattr(Signature, "apply_async", lambda *_, **__: None)
-    progress.open(2)
-    write = process.run({"chain": [BODY]}, {"chain": [BODY]})
-    assert (progress.stop(), write and write.key) == ((1, None) if shortest else (0, b"celery-task-meta-id0"))
+def test_stores_the_result_of_a_run_that_has_used_the_store_or_the_broker(process: Process) -> None:
+    writes = process.run_batch({}, {"kwargs": {"contacts": True}}, {})
+    assert [bool(write) for write in writes] == [True, False, True]
 
 
-def test_hands_over_a_member_with_what_its_chord_needs(process: Process) -> None:
-    write = process.run({**MEMBER, "root_id": "root"})
-    whole, request, outcome = process.app.backend.member_of(write)
-    assert write.command[:2] == [b"EVALSHA", COUNT_DIGEST]
-    assert whole.token.encode() in write.command
-    assert (request.id, request.root_id, request.chord["options"]) == ("id0", "root", BODY["options"])
-    assert json.loads(outcome) == [1, "id0", "SUCCESS", 1]
+def test_takes_its_result_back_if_code_around_the_tracer_uses_the_store(process: Process) -> None:
+    def around(run: Any) -> Any:
+        return lambda *call: (run(*call), offers.catch_up())[0]
+
+    process.around = around
+    assert not any(process.run_batch({}, MEMBER, MEMBER, MEMBER))
 
 
 @pytest.mark.parametrize(
-    "call",
-    [
-        pytest.param({"group_index": hand_over.FIRST_MEMBER - 1}, id="an early member"),
-        pytest.param({"group_index": None}, id="no index"),
-        pytest.param({"tenant": "a"}, id="a header"),
-        pytest.param({"traceparent": "00-1-2-01"}, id="a trace"),
-        pytest.param({"kwargs": {"password": "correct horse"}}, id="a secret"),
-        pytest.param({"ignore_result": True}, id="no result"),
-        pytest.param({"stamps": {"a": "x" * offers.LARGEST}}, id="a large request"),
-    ],
+    ("groups", "handed_over"),
+    [("aaaa", "xxx-"), ("a", "-"), ("aabbb", "x-xx-"), ("aa.aa", "x-xx-"), ("abab", "----")],
 )
-def test_a_member_counts_itself(process: Process, call: dict[str, Any]) -> None:
-    assert not process.run(MEMBER | call)
+def test_hands_over_a_member_only_before_another_of_its_chord(
+    process: Process, groups: str, handed_over: str
+) -> None:
+    """The last one writes the chord's record, or sends the body."""
+    writes = process.run_batch(*({} if name == "." else MEMBER | {"group": name} for name in groups))
+    assert "".join("x" if write else "-" for write in writes) == handed_over
+    assert {write.command[1] for write in writes if write and write.is_member} <= {COUNT_DIGEST}
 
 
-def test_the_body_is_sent_in_the_request_of_the_last_member(
+def test_a_member_counts_itself_if_its_batch_cannot_go_on(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, seen = process.run(MEMBER), []
-
-    def finish(_backend: Any, whole: ChordState, body: Any) -> None:
-        seen.append(
-            (whole.token.encode() in write.command, body.id, process.app.current_worker_task.request.id)
-        )
-
-    monkeypatch.setattr(ChordState, "run", lambda _, script: seen.append(script))
-    monkeypatch.setattr(backend.Backend, "_finish", finish)
-    hand_over.finish_chord(write)
-    assert seen == [RENEW, (True, "body", "id0")]
-    assert not process.app.current_worker_task
-
-
-def test_the_main_process_can_write_the_record_of_a_members_chord(
-    process: Process, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write, records = process.run(MEMBER), []
-    monkeypatch.setattr(backend.Backend, "try_together", lambda *_: b":0")
-    monkeypatch.setattr(ChordState, "run", lambda *values, **_: records.append(values[-1]) or CLAIMED)
-    assert process.app.backend.store_handed_over(write)
-    record = Record(**json.loads(records[0]))
-    assert (record.body, record.queue, record.request["id"]) == ("echo[body]", "default", "id0")
-    assert TaskContext.decode(record.request) == ("echo", {})
-
-
-@pytest.mark.parametrize("signal", ["task_prerun", "before_task_publish"])
-def test_a_member_whose_receivers_may_keep_a_context_counts_itself(process: Process, signal: str) -> None:
-    getattr(signals, signal).connect(echo)
-    assert not process.run(MEMBER)
+    monkeypatch.setattr(runs.Progress, "reserve", lambda _: False)
+    assert not any(process.run_batch(MEMBER, MEMBER, MEMBER))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +14,7 @@ from celery.exceptions import Reject
 from redis.exceptions import NoPermissionError
 
 from clusterkit.runtime.compat.internals import exception_of
-from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store import backend, offers
 from clusterkit.runtime.core.store.offers import Write
 from clusterkit.runtime.worker.settle import commits
 from tests.support.harness import eventually
@@ -34,17 +35,20 @@ class Node:
         consumer.hub = SimpleNamespace(readers={}, add_reader=lambda *_: None)
         self.is_open, self.groups = threading.Event(), list[list[bytes]]()
         self.settled, self.shown = list[commits.Success](), list[commits.Success]()
-        self.commits = commits.Commits(consumer, self.settled.extend, self.shown.append)
+        batches: Any = SimpleNamespace(settle_stored=self.settled.extend, show=self.shown.append)
+        batches.collect = lambda: self.add(b"collected")
+        monkeypatch.setattr(offers, "backlog", None)  # to restore it
+        self.commits = commits.Commits(consumer, batches)
 
     def _try_group(self, writes: list[Write]) -> list[bool]:
         self.groups.append([write.key for write in writes])
         self.is_open.wait()
-        return [write.key not in {b"denied", b"last"} for write in writes]
+        return [write.key not in {b"denied", b"last", b"other"} for write in writes]
 
     def _store_alone(self, write: Write) -> bool:
         if write.key == b"denied":
             raise NoPermissionError("no")
-        return True
+        return write.key != b"last"
 
     def add(self, *keys: bytes, **fields: Any) -> None:
         defaults = {"type": "echo", "acknowledged": False, "is_orphan": False, "_already_cancelled": False}
@@ -82,13 +86,24 @@ def test_the_next_group_is_what_arrived_during_a_commit(node: Node) -> None:
     assert (node.groups, node.commits.is_late) == ([[b"a"], [b"b", b"c", b"d"]], False)
 
 
-def test_a_result_that_the_store_denies_requeues_only_its_own_task(node: Node) -> None:
-    node.add(b"a", b"denied", b"last")
+@pytest.mark.parametrize("key", [b"denied", b"last"])
+def test_a_denied_result_or_a_chords_last_member_requeues_only_its_own_task(node: Node, key: bytes) -> None:
+    node.add(b"a", key, b"other")
     outcomes = node.finish()
-    returned, info, _ = outcomes.pop(b"denied")
+    returned, info, _ = outcomes.pop(key)
     assert (returned, type(exception_of(info)), exception_of(info).requeue) == (False, Reject, True)
-    assert outcomes == {b"a": "success", b"last": "success"}
-    assert [success.write.key for success in node.settled if success.completes_chord] == [b"last"]
+    assert outcomes == {b"a": "success", b"other": "success"}
+
+
+def test_a_process_that_catches_up_waits_for_the_results_in_its_batch(node: Node) -> None:
+    assert offers.backlog
+    offers.backlog.add()
+    with ThreadPoolExecutor() as process:
+        caught_up = process.submit(offers.catch_up)
+        eventually(lambda: node.commits._on_readable() or node.groups, what="the commit has begun")
+        assert wait([caught_up], timeout=0.1).not_done
+        node.is_open.set()
+    assert node.finish() == {b"collected": "success"}
 
 
 @pytest.mark.parametrize(
