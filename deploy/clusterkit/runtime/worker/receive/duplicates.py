@@ -60,7 +60,7 @@ def _finish_from_store(task: Any, request: Context) -> bool:
     if (request.callbacks or request.chain) and not stored.get("children"):
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
     if request.chord and backend.needs_own_run(request):
-        whole = ChordState(backend, request.group, is_ordered=backend.are_chords_ordered)
+        whole = ChordState(backend, str(request.group), is_ordered=backend.are_chords_ordered)
         return not backend.count_chord_part(whole, request, states.SUCCESS, stored["result"])
     soft_limit.end()  # the function has ended, in an earlier delivery
     if request.chord:
