@@ -190,7 +190,6 @@ def test_broken_release_is_refused_and_the_old_one_keeps_running(
     assert current(cluster)["entry"]["id"] == deployed
 
 
-@pytest.mark.gate
 def test_a_release_deploys_the_logins_and_names_the_changes(cluster: LocalCluster, source: Path) -> None:
     def shown() -> dict[str, Any]:
         flower: dict[str, Any] = json.loads(cluster.make("flower", "PASSWORDS=1", "JSON=1").stdout)
@@ -519,7 +518,6 @@ def test_refuses_a_same_named_inventory_in_another_folder_until_declared_moved(
         record.write_text(content)
 
 
-@pytest.mark.gate
 def test_rollback_restores_dependencies_and_survives_the_next_up(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
@@ -580,6 +578,11 @@ def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configurat
         wait_for_old_node(cluster)
         return cluster.producer().send_task("process", queue=queue).get(timeout=WAIT_TIMEOUT)
 
+    def has_the_dependency() -> bool:
+        return any(environment(cluster, "current").glob("venv/lib/*/site-packages/iniconfig"))
+
+    project = source / "pyproject.toml"
+    original = project.read_text()
     # An earlier version of clusterkit has left a shorter timeout.
     needed, path = consumer_timeout(cluster), f"{broker.scoped('policies')}/default"
     policy = broker.get(path)
@@ -593,8 +596,10 @@ def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configurat
 
         threads = node | {"pool": "threads", "concurrency": 40, "queues": ["default", "later"]}
         edit("bad", queues={"default": {}, "later": {}}, worker_nodes=[threads])
+        project.write_text(original.replace('["celery"]', '["celery", "iniconfig"]'))
         release(cluster)
         assert process("later") == ["bad", "bad", "of-bad", "threads"]
+        assert has_the_dependency()
         assert cluster.running()["rabbitmq"] == rabbitmq
         assert "later" in (cluster.model.home / "rabbitmq/users.json").read_text(), "or a restart denies it"
 
@@ -609,6 +614,7 @@ def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configurat
         assert {"secrets.TOKEN", "queues.later"} <= set(leaves.split("; "))
         assert f"released  {good} " in follow(failed, "to finish the rollback, run")
         assert process("later") == ["good", "good", "of-bad", "prefork"]
+        assert not has_the_dependency()
         cluster.healthy()
         status = json.loads(cluster.make("cluster-status", "JSON=1").stdout)
         assert [(node["pool"], node["concurrency"]) for node in status["nodes"]] == [("prefork", 4)]
@@ -617,6 +623,7 @@ def test_a_failed_rollback_is_finished_by_its_advice_and_restores_the_configurat
         assert "wait for the next release: environment.MODE" in cluster.make("cluster-up").stderr
         assert cluster.pids() == before
     finally:
+        project.write_text(original)
         new_version(source, version)
         cluster.settings(**settings)
         cluster.make("cluster-up", "UNPIN=1", "ALLOW_MISSING=1")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT
 
-pytestmark = [pytest.mark.alone, pytest.mark.gate]
+pytestmark = [pytest.mark.alone, pytest.mark.long]
 
 
 def test_loses_no_task_through_a_backlog_two_releases_and_a_store_restart() -> None:
