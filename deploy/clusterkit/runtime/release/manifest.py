@@ -33,6 +33,7 @@ from clusterkit.runtime.compat.worker import async_tasks
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract import queues
 from clusterkit.runtime.core.asyncio import django_threads
+from clusterkit.runtime.core.builtin import calls
 from clusterkit.runtime.core.builtin.drill import DRILL
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE
@@ -191,8 +192,9 @@ def _modules(app: Celery) -> set[str]:
 
 def _check_tasks(app: Celery, defects: _Defects) -> None:
     """Add the tasks and handlers that are defined in a way that workers cannot run to ``defects``."""
-    # A cluster of servers alone imports only Flower's app.
-    if all(module.startswith(_KIT) for module in _modules(app)) and not hasattr(app, "clusterkit_tool"):
+    # A cluster of servers alone imports only Flower's app, and the executor calls plain functions.
+    needs_tasks = not (hasattr(app, "clusterkit_tool") or app.conf.get(calls.SETTING))
+    if needs_tasks and all(module.startswith(_KIT) for module in _modules(app)):
         defects.add("no_tasks", [f"Celery({app.main!r})"])
     for name, task in sorted(app.tasks.items()):
         if inspect.isasyncgenfunction(_entry_point(task)):

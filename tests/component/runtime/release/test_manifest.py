@@ -250,8 +250,10 @@ def test_names_the_variable_that_lazily_loaded_settings_lack(tmp_path: Path, sou
     assert done.stderr.endswith(f"KeyError: 'SECRET_KEY' ({tmp_path}/plain.py:2)\n")
 
 
-def test_an_app_without_tasks_is_refused(tmp_path: Path) -> None:
-    assert errors_of(tmp_path, NOISY_APP.replace("@app.task", "")).startswith("error no-tasks: ")
+@pytest.mark.parametrize("callables", [[], ["statistics"]])
+def test_an_app_without_tasks_or_callables_is_refused(tmp_path: Path, callables: list[str]) -> None:
+    code = NOISY_APP.replace("@app.task", "") + f"\napp.conf.clusterkit_callables = {callables}"
+    assert ("error no-tasks: " in errors_of(tmp_path, code)) == (not callables)
 
 
 def test_one_import_finds_every_error(tmp_path: Path) -> None:
