@@ -45,6 +45,7 @@ LISTED = [
     Listed("nested chords", "is a nested chord", rf"{DEPENDENTS}|\S+ errbacks .*|\S+ errback \w+: \d+ -> .*"),
     Listed("dead letters", "cause: task_revoked", f"{DEPENDENTS}|TASK task_revoked: 1 -> -"),
     Listed("workflows", "", r"[\d.]+ state: - -> (FAILURE|REVOKED) .+"),
+    Listed("workflows: a step", "cause: task_revoked", r"TASK state: REVOKED \w+ -> FAILURE .+"),
     Listed("Ignore", "cause: Ignore", DEPENDENTS),
     Listed(
         "ignore_result",
