@@ -337,6 +337,8 @@ def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
     assert (len(again.stdout.splitlines()), again.stderr) == (1, "")
 
 
+@pytest.mark.long
+@pytest.mark.release
 def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, tmp_path: Path) -> None:
     old_client, file, password = tmp_path / "client.json", tmp_path / "lab.backup", tmp_path / "password"
     password.write_text("of the backup\n")
@@ -413,6 +415,7 @@ def test_what_a_release_removes_loses_its_access(cluster: LabCluster) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.release
 def test_takes_over_without_the_vault_password_or_the_cache(
     cluster: LabCluster, ledger: Ledger, tmp_path: Path
 ) -> None:
