@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import threading
 import time
 from contextvars import ContextVar
 from pathlib import Path
@@ -64,19 +65,25 @@ class OwnHook(Task):
 class Keyword(Task):
     """Passes on the keyword `owner`, which the function `owned` keeps after its run."""
 
-    owner = None
+    local = threading.local()
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        return super().apply_async(args, {"owner": Keyword.owner, **(kwargs or {})}, **options)
+        owner = getattr(self.local, "owner", None)
+        return super().apply_async(args, {"owner": owner, **(kwargs or {})}, **options)
 
 
 @app.task(name="dies_while_sending_its_keyword", base=Keyword)  # type: ignore[untyped-decorator]
 def owned(*, owner: Any) -> None:
-    Keyword.owner = owner
+    Keyword.local.owner = owner
+
+
+@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
+def _leave_an_owner(**_: Any) -> None:
+    Keyword.local.owner = "an earlier task's"
 
 
 @app.task(name="owned_body", base=Keyword)  # type: ignore[untyped-decorator]
-def owned_body(_results: Any, case: str, *, owner: Any) -> None:
+def owned_body(_results: Any, *, case: str, owner: Any) -> None:
     _record(case, f"body for {owner}")
 
 

@@ -10,7 +10,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from celery import Celery
+from celery import Celery, Task
 
 from clusterkit.runtime import configure
 
@@ -68,3 +68,24 @@ def tenant(task: Any, key: str, action: str = "") -> list[Any]:
 @app.task(name="echo")  # type: ignore[untyped-decorator]
 def echo(value: Any) -> Any:
     return value
+
+
+class Owned(Task):
+    """Passes on the keyword `owner`, which its process keeps after the run."""
+
+    owner, typing = None, False
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        return super().apply_async(args, {"owner": Owned.owner, **(kwargs or {})}, **options)
+
+    def __call__(self, *args: Any, owner: Any = None, **kwargs: Any) -> Any:
+        Owned.owner = owner
+        return self.run(*args, **kwargs)
+
+
+def whose(*_: Any) -> Any:
+    return Owned.owner
+
+
+app.task(whose, name="owned", base=Owned, clusterkit_unique_key="all")
+app.task(whose, name="owned step", base=Owned)

@@ -80,8 +80,17 @@ def test_a_body_has_the_context_of_a_header_task_whose_process_died(workers: Wor
 
 def test_a_header_task_runs_again_to_send_a_body_with_its_own_apply_async(workers: Workers, app: Any) -> None:
     part = app.signature("dies_while_sending_its_keyword", kwargs={"owner": "ada"}, headers=ACME)
-    chord([part], app=app)(app.signature("owned_body", ["keyword"]))
+    chord([part], app=app)(app.signature("owned_body", kwargs={"case": "keyword"}))
     assert runs(workers, "keyword", 1) == [("body for ada", "acme")]
+
+
+def test_an_error_callback_gets_nothing_that_another_task_has_left_in_a_process(
+    workers: Workers, app: Any
+) -> None:
+    app.signature("rejects", headers=ACME).on_error(
+        app.signature("owned_body", kwargs={"case": "left"})
+    ).delay()
+    assert runs(workers, "left", 1) == [("body for None", "acme")]
 
 
 @pytest.mark.parametrize("ending", ENDINGS)

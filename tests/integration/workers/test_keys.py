@@ -309,6 +309,19 @@ def test_a_unique_call_shares_a_run_only_with_calls_that_have_its_headers(worker
 
 
 @pytest.mark.gate
+def test_a_unique_call_and_its_next_step_get_the_keyword_that_their_base_class_takes(
+    workers: KeyWorkers,
+) -> None:
+    owners, app = ["ada", "bob"] * 4, workers.app
+    calls = [app.signature("owned", kwargs={"owner": owner}, queue=QUEUE) for owner in owners]
+    sent = [call.clone().delay() for call in calls]
+    sent += [(call | app.signature("owned step", queue=QUEUE)).delay() for call in calls]
+    workers.start()
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == owners * 2
+    assert "is skipped" in workers.log(*workers.nodes)
+
+
+@pytest.mark.gate
 def test_only_starts_count_towards_a_rate_limit_which_a_key_divides_or_shares(workers: KeyWorkers) -> None:
     """Each limit allows one start per hour."""
     unique = workers.send("rare", "rare")

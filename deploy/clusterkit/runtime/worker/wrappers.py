@@ -7,7 +7,9 @@ batches and the fast path.
 
 from __future__ import annotations
 
+import contextvars
 import functools
+from concurrent.futures import ThreadPoolExecutor
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -21,12 +23,14 @@ from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.compat.app.call_path import is_library
 from clusterkit.runtime.compat.internals import ignores_result, is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, soft_limit, tracer
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.config import task_keys
@@ -35,7 +39,7 @@ from clusterkit.runtime.core.store import predecessors
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.admit import unique
-from clusterkit.runtime.worker.execute import coroutines, hand_over, revokes
+from clusterkit.runtime.worker.execute import coroutines, hand_over, log_lines, revokes
 from clusterkit.runtime.worker.receive import duplicates, redelivery
 from clusterkit.runtime.worker.settle import failures
 
@@ -67,6 +71,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         _contain_errors,
         _skip_revoked,
         _skip_duplicates,
+        _isolate_stand_in,
         _export_span,
         unique.share_result,
     )
@@ -232,6 +237,25 @@ def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         if not outcome.info:
             duplicates.recent_successes.append((uuid, request.get(SENT)))
         return outcome
+
+    return trace
+
+
+def _isolate_stand_in(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Run the stand-in in a new thread, if a task has its own ``apply_async``.
+
+    That method could pass on what an unrelated task has left in a thread-local or a context variable.
+    """
+    if task.name != ERRBACKS or all(is_library(other.apply_async) for other in task.app.tasks.values()):
+        return run
+
+    def trace(*call: Any) -> Any:
+        context, thread = contextvars.Context(), ThreadPoolExecutor(1)
+        for own in (masking.running, retries.current, server_waits.running, log_lines.current):
+            context.run(own.set, own.get())  # type: ignore[arg-type]
+        outcome = thread.submit(context.run, run, *call)
+        thread.shutdown(wait=False)  # a signal must be able to end the wait
+        return outcome.result()
 
     return trace
 

@@ -115,20 +115,22 @@ class Rules:
         is_ambiguous = self._may_be_shifted(self.unique_key, kwargs) and not all(
             map(_is_required, self._positional)
         )
-        return serialized([parts, args if is_ambiguous else [], context])
+        return serialized([parts, args if is_ambiguous else [], context, self._of_wrapper(kwargs)])
 
     def _filled(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the parts of the filled ``template``. If that is None, serialize all arguments."""
         if template is not None and "{" not in template:
             return [template]
+        taken = self._of_wrapper(kwargs)
+        passed = {name: value for name, value in kwargs.items() if name not in taken}
         try:
-            call = self.signature.bind_partial(*args, **kwargs)  # a decorator may supply the others
+            call = self.signature.bind_partial(*args, **passed)  # a decorator may supply the others
             call.apply_defaults()
             if template is None:
                 return [serialized(call.arguments)]
             missing = [each.name for each in self._positional if each.name not in call.arguments]
             if not (args and missing and self._may_be_shifted(template, kwargs)):
-                return list(_KeyFormatter().parts(template, {**call.arguments, **call.kwargs}))
+                return list(_KeyFormatter().parts(template, {**taken, **call.arguments, **call.kwargs}))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             problem = f"{type(error).__name__}: {error}"
             advice = "Check that the call and the key's placeholders match the task's parameters"
@@ -141,6 +143,13 @@ class Rules:
         raise TaskKeyError(
             f"cannot fill in the task's key {template!r} from the arguments of this call: {problem}. {advice}"
         )
+
+    def _of_wrapper(self, kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the keywords that only a wrapper can take, such as a tenant for a base class."""
+        parameters = self.signature.parameters
+        if not self.is_wrapped or any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            return {}
+        return {name: value for name, value in kwargs.items() if name not in parameters}
 
     @property
     def _positional(self) -> list[inspect.Parameter]:

@@ -21,11 +21,10 @@ from kombu.utils.encoding import ensure_bytes
 from kombu.utils.functional import maybe_list
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.compat.app.call_path import is_library
 from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
-from clusterkit.runtime.contract import masking, parameters, stored_results, workflow
+from clusterkit.runtime.contract import masking, parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
@@ -172,16 +171,6 @@ class ChordBackend(ReplicatedBackend):
             if self.count_chord_part(whole, request, state, result):
                 self._finish_claimed(whole, request, state)
 
-    def needs_own_run(self, request: Any) -> bool:
-        """Return whether only a run of the header task of ``request`` can send its chord's body.
-
-        A task's own ``apply_async`` may add whatever that run has set up, such as a keyword for its tenant.
-        A stand-in restores only headers, and would find what an unrelated task has left in its process.
-        """
-        steps = workflow.steps("", ((), {}, {"chord": request.chord}))
-        tasks = filter(None, (self.app.tasks.get(step.name) for step in steps))
-        return not all(is_library(task.apply_async) for task in tasks)
-
     def _finish_claimed(self, whole: ChordState, request: Any, state: str) -> None:
         """Send the body of the claimed chord of ``request``, or fail it."""
         try:
@@ -228,7 +217,7 @@ class ChordBackend(ReplicatedBackend):
         reply = chord_state.COUNTED
         with server_waits.request(), offers.timed():
             if not (is_small and self.try_together(command) == b":1"):
-                if not task_context.scope.get() and self.needs_own_run(request):
+                if not task_context.scope.get() and task_context.needs_own_run(self.app, vars(request)):
                     whole.token = chord_state.OWN_RUN + request.id
                 record = self._record(request)
                 reply = whole.run(chord_state.COUNT, *values, self.chord_lifetimes[0], record, more_keys=keys)

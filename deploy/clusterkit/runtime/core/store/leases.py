@@ -20,12 +20,12 @@ from __future__ import annotations
 
 import random
 import uuid
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.core.config.task_keys import digest
-from clusterkit.runtime.core.store import call_identity
+from clusterkit.runtime.core.store import call_identity, task_context
 from clusterkit.runtime.util.watchdog import watchdog
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ end
 -- Milliseconds until the task may start, and until it must.
 local early, deadline = 0, 0
 if debounce then
-  local result = (state.shared or 0) > ticket and redis.call('GET', RESULT)
+  local result = ARGV[9] == '1' and (state.shared or 0) > ticket and redis.call('GET', RESULT)
   if result then
     leave()
     redis.call('EXPIRE', RESULT, TTL + state.debounce_seconds)
@@ -184,6 +184,8 @@ class Lease:
     token: str = field(default_factory=lambda: uuid.uuid4().hex)
     waits: tuple[float, ...] = ()
     """Only for a unique task: its ``debounce`` and ``debounce_max_wait`` in seconds, or zeros."""
+    may_reuse: bool = True
+    """Whether a unique task may get another run's result, instead of the lease."""
 
     @classmethod
     def of(cls, task: str, option: str, key: str, limit: int, waits: tuple[float, ...] = ()) -> Lease:
@@ -202,7 +204,10 @@ def wanted(rules: Rules, request: Any) -> list[Lease]:
     found = []
     if rules.is_unique:
         context = call_identity.of_message(request.message.headers, request.message.properties)
-        found.append(Lease.of(task, "unique", rules.identity(args, kwargs, context), 1, rules.waits))
+        lease = Lease.of(task, "unique", rules.identity(args, kwargs, context), 1, rules.waits)
+        payload = request.message.payload
+        links = payload if isinstance(payload, dict) else payload[2] or {}
+        found.append(replace(lease, may_reuse=not task_context.needs_own_run(request.app, links)))
     if rules.concurrency_limit:
         key = rules.key(rules.concurrency_key or "", args, kwargs)
         found.append(Lease.of(task, "limit", key, rules.concurrency_limit))
@@ -228,7 +233,8 @@ def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answ
     jitter = random.uniform(0.7, 1)  # noqa: S311 - spreads the tasks that return
     ticket = "" if since is None else round(since * 1000)
     waits = [round(seconds * 1000) for seconds in lease.waits]
-    reply = _call(store, _ACQUIRE, lease, LIFETIME * 1000, task_id, lease.limit, ticket, jitter, *waits)
+    unique = [*waits, int(lease.may_reuse)] if waits else []
+    reply = _call(store, _ACQUIRE, lease, LIFETIME * 1000, task_id, lease.limit, ticket, jitter, *unique)
     return Answer(reply[0] / 1000, *reply[1:])
 
 

@@ -19,6 +19,7 @@ from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.core.store import backend as results
+from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.core.store.chord_state import ChordState
 
 logger = get_logger(__name__)
@@ -59,7 +60,7 @@ def _finish_from_store(task: Any, request: Context) -> bool:
         return False
     if (request.callbacks or request.chain) and not stored.get("children"):
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
-    if request.chord and backend.needs_own_run(request):
+    if request.chord and task_context.needs_own_run(task.app, vars(request)):
         whole = ChordState(backend, str(request.group), is_ordered=backend.are_chords_ordered)
         return not backend.count_chord_part(whole, request, states.SUCCESS, stored["result"])
     soft_limit.end()  # the function has ended, in an earlier delivery
