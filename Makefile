@@ -79,17 +79,17 @@ bench-release: .venv/.ready-dev ## Measure a release beside a large wheel, or on
 	$(call only,AGAINST HOSTS REPEATS KEEP)@.venv/bin/python -m tests.benchmarks.releases $(addprefix --against ,$(call quoted,AGAINST)) \
 	  $(addprefix --hosts ,$(call quoted,HOSTS)) $(addprefix --repeats ,$(call quoted,REPEATS)) $(addprefix --keep ,$(call quoted,KEEP))
 
-# The code that also runs with the Python of a host or an app.
-ON_HOSTS := tasks clients ansible/library ansible/plugins $(addprefix deploy/clusterkit/,runtime extras/comparison \
-  ops/build/relocate.py ops/dev/launcher.py ops/state/sharing/host_agent.py)
+# The code that also runs with the Python of a host or an app, from pyproject.toml's `per-file-target-version`.
+ON_HOSTS = $(patsubst %/**,%,$(shell sed -n 's/^"\(.*\)" = "py311"$$/\1/p' pyproject.toml))
 lint: .venv/.ready-dev ## Run ruff on everything, mypy --strict on the source, import-linter and ansible-lint.
 	$(call only)@.venv/bin/ruff format --check .
 	@.venv/bin/ruff check .
+	@.venv/bin/ruff check --quiet --select TID251 $(addprefix --extend-exclude ,$(ON_HOSTS)) deploy/clusterkit
 	@.venv/bin/lint-imports --no-cache --no-logo
 # In parallel: each takes one core for a minute.
 	@.venv/bin/python -m tests.tools.lint_ansible & roles=$$!; \
 	  .venv/bin/mypy $(addprefix deploy/clusterkit/,__main__.py entry extras ops); types=$$?; \
-	  .venv/bin/mypy --python-version 3.11 $(ON_HOSTS) || types=1; \
+	  .venv/bin/mypy --python-version 3.11 $(filter-out ansible/roles tests/%,$(ON_HOSTS)) || types=1; \
 	  .venv/bin/mypy --config-file deploy/mypy-celery.toml || types=1; \
 	  wait $$roles && exit $$types
 

@@ -6,6 +6,7 @@ value that it cannot follow has the type `any`, and no fields. Nulls are not rec
 
 from __future__ import annotations
 
+import annotationlib
 import ast
 import builtins
 import dataclasses
@@ -119,16 +120,28 @@ def _attribute(option: Any, name: str) -> Value:
     if isinstance(option, Named):
         return _constant(getattr(option.target, name, object()))
     for base in getattr(option, "__mro__", ()):
-        if name in inspect.get_annotations(base):
-            return _annotated(inspect.get_annotations(base)[name], base.__module__)
+        if name in (hints := _hints(base)):
+            return _annotated(hints[name], base.__module__)
     member = getattr(option, name, None)
     if isinstance(getter := getattr(member, "fget", None) or getattr(member, "func", None), FunctionType):
         return _Call(getter, {"self": [option]}).result()
     return [Named(member, [option])] if callable(member) else UNKNOWN
 
 
+@cache
+def _hints(owner: Any) -> dict[str, str]:
+    """Return the annotations of a class or function as text."""
+    try:
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+    except TypeError:  # an option's help is an f-string, which that format cannot reproduce
+        (node,) = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
+        parameters = (*node.args.args, *node.args.kwonlyargs)
+        hints = {parameter.arg: parameter.annotation for parameter in parameters} | {"return": node.returns}
+        return {name: ast.unparse(hint) for name, hint in hints.items()}
+
+
 def _constant(value: Any) -> Value:
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return [{f".{key}": _constant(item) for key, item in value.items()}]
     return [Named(value) if callable(value) or isinstance(value, ModuleType) else type(value)]
 
@@ -139,6 +152,8 @@ def _annotated(hint: Any, module: str) -> Value:  # noqa: PLR0911
         hint, module = hint.__forward_arg__, hint.__forward_module__ or module
     if isinstance(hint, str):
         return _annotated(eval(hint, {}, _Names(module)), module)  # noqa: S307 - as `get_type_hints` does
+    if isinstance(hint, typing.TypeAliasType):
+        return _annotated(hint.__value__, module)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Literal:
         return [type(argument) for argument in arguments]
@@ -162,7 +177,7 @@ def _annotated(hint: Any, module: str) -> Value:  # noqa: PLR0911
 def _imports(module: str) -> list[ast.AST]:
     """Return the statements in a module's `if TYPE_CHECKING:`."""
     source = Path(inspect.getfile(sys.modules[module])).read_text(encoding="utf-8")
-    blocks = re.findall(r"^if TYPE_CHECKING:\n(?:(?: .*)?\n)+", source, re.MULTILINE)
+    blocks = re.findall(r"^if TYPE_CHECKING:.*\n(?:(?: .*)?\n)+", source, re.MULTILINE)
     return list(ast.walk(ast.parse("".join(blocks))))
 
 
@@ -189,8 +204,13 @@ class _Names(dict[str, Any]):
     """A module's global names, including those that it imports only for type checkers."""
 
     def __init__(self, module: str) -> None:
-        super().__init__(vars(builtins) | vars(sys.modules[module]))
+        super().__init__(vars(builtins))
         self._module = module
+
+    def __getitem__(self, name: str) -> Any:
+        if name in vars(module := sys.modules[self._module]):
+            return getattr(module, name)  # resolves a lazy import, unlike `vars`
+        return super().__getitem__(name)
 
     def __missing__(self, name: str) -> Any:
         return _imported(name, _imports(self._module)) or object()
@@ -220,7 +240,7 @@ class _Call:
 
     def result(self) -> Value:
         """Return the annotated result, or what the body returns if the annotation is vague."""
-        hint, name = self._function.__annotations__.get("return", "Any"), self._function.__name__
+        hint, name = _hints(self._function).get("return", "Any"), self._function.__name__
         if hint == "Self" and inspect.ismethod(self._function):
             return [self._function.__self__]
         is_recursive = any(
@@ -235,7 +255,7 @@ class _Call:
 
     def _enter(self, callee: Named, node: ast.Call) -> _Call:
         function = inspect.unwrap(callee.target)
-        hints, names = function.__annotations__, list(inspect.signature(function).parameters)
+        hints, names = _hints(function), list(inspect.signature(function).parameters)
         bound = {names.pop(0): callee.receiver} if callee.receiver and names[:1] == ["self"] else {}
         for name, argument in zip(names, node.args, strict=False):
             if _VAGUE.search(hints.get(name, "Any")):
@@ -255,8 +275,8 @@ class _Call:
     def _variable(self, name: str) -> Value:
         if name in self._bound:
             return self._bound[name]
-        if name in self._function.__annotations__:
-            return _annotated(self._function.__annotations__[name], self._module)
+        if name in _hints(self._function):
+            return _annotated(_hints(self._function)[name], self._module)
         reader = self._with(name, [])  # an assignment may read its own variable
         if value := [option for node in self._body for option in reader.assigned(name, node)]:
             return self._without_popped(name, value)

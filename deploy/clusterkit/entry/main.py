@@ -1,7 +1,5 @@
 """Add the extras to the core's commands, run the chosen command, and turn its error into an exit code."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys

@@ -5,8 +5,6 @@ CLI option or argument. Values are read from ``MAKEFLAGS``, because it holds onl
 command line, exactly as typed. Environment variables are not in ``MAKEFLAGS``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -15,21 +13,20 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
 
 from clusterkit.entry import start
 
 if __name__ == "__main__":
     start.tune_collector()
 
+lazy from collections.abc import Iterator, Mapping, Sequence
+
 from clusterkit.entry.main import main, parser
 from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.common.makeflags import BOOLEANS, command_line_variables
 from clusterkit.runtime.errors import BadInputError, report
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 #: Accepted by every target: the interpreter that deploy/bootstrap creates .venv with.
 _INTERPRETER: Final = "PYTHON"

@@ -1,11 +1,15 @@
 """Entry point of the `clusterkit` command. Tunes the garbage collector before the large imports."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys
 from typing import NoReturn
+lazy from importlib.metadata import version
+
+lazy from clusterkit import runtime
+lazy from clusterkit.entry import main as commands
+lazy from clusterkit.ops.cli import submit
+lazy from clusterkit.ops.common import resources
 
 
 def tune_collector() -> None:
@@ -19,12 +23,8 @@ def _check_runtime() -> None:
 
     This comes before the imports, which that library may not satisfy.
     """
-    from clusterkit import runtime
-    from clusterkit.ops.common import resources
-
     if not resources.INSTALLED or runtime.__file__.startswith(str(resources.KIT)):
         return
-    from importlib.metadata import version
 
     own = version("celery-clusterkit")
     if runtime.__version__ != own:
@@ -40,11 +40,6 @@ def main() -> NoReturn:
     """Run the `clusterkit` command."""
     tune_collector()
     _check_runtime()
-    if sys.argv[1:2] == ["submit"]:
-        from clusterkit.ops.cli import submit
-
-        if options := submit.parse(sys.argv[2:]):
-            submit.run(**options)
-    from clusterkit.entry import main as commands
-
+    if sys.argv[1:2] == ["submit"] and (options := submit.parse(sys.argv[2:])):
+        submit.run(**options)
     commands.main()

@@ -1,7 +1,5 @@
 """The command ``clusterkit compare``, which benchmarks Celery's pools against threads and processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil
@@ -10,11 +8,12 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.extras.compare import Selection  # noqa: TC001 - typer reads the annotation at run time
+from clusterkit.extras.compare import Selection
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ROOT, Json, OwnClusterName, load
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ComparisonError, PreflightError
+lazy from clusterkit.extras.compare import report, runs, tables
 
 
 def compare(
@@ -59,7 +58,6 @@ def compare(
             f"clusterkit compare needs the optional packages {' and '.join(missing)}",
             next_step="in a clone, run `./clusterkit compare` or `uv tool install '.[pinned,compare]'`",
         )
-    from clusterkit.extras.compare import report, runs, tables
 
     names = tuple(name for given in only or () for name in given.replace(",", " ").split())
     wanted = runs.Wanted(work, names, repeats, calls, concurrency, function, arguments, keep)

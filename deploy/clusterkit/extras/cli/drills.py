@@ -1,7 +1,5 @@
 """The command ``clusterkit drill``, which injects faults into a cluster and checks that no task is lost."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import Annotated
@@ -15,6 +13,9 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.extras.drills import outcome, runs, tables
+lazy from clusterkit.extras.drills.drill import Plan
+lazy from clusterkit.extras.drills.faults import Fault
 
 
 @locking
@@ -47,9 +48,6 @@ def drill(
       clusterkit drill random --cluster lab --seed 42   # same faults and targets each time
       clusterkit drill --table .cluster/lab/drills/20260102-030405-all
     """
-    from clusterkit.extras.drills import outcome, runs, tables
-    from clusterkit.extras.drills.drill import Plan
-
     if table:
         if name != "all":
             raise BadInputError(
@@ -78,9 +76,6 @@ def drill(
 
 
 def _list(cluster: str, *, as_json: bool) -> None:
-    from clusterkit.extras.drills import runs
-    from clusterkit.extras.drills.faults import Fault
-
     loaded = load(cluster)
     impossible = runs.obstacles(loaded)
     if as_json:

@@ -1,9 +1,7 @@
 """``clusterkit cluster import``: take over the tasks of another cluster, or of any Celery installation."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from rich.markup import escape
@@ -18,11 +16,11 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from clusterkit.extras.imports.import_cluster import ClusterImport
-    from clusterkit.extras.imports.importing import Report
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.extras.imports import import_cluster, importing
+lazy from clusterkit.extras.imports.import_cluster import ClusterImport
+lazy from clusterkit.extras.imports.importing import Report
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.queues.server_url import GUIDE, ServerUrl
 
 _FROM, _RESULTS = "CLUSTERKIT_IMPORT_FROM", "CLUSTERKIT_IMPORT_RESULTS"
 _IDLE = 300
@@ -81,9 +79,6 @@ def import_tasks(
       clusterkit cluster import --from blue --cluster green --schedule-only   # as soon as green is up
       clusterkit cluster import --from blue --cluster green                   # when producers use green
     """
-    from clusterkit.extras.imports import import_cluster, importing
-    from clusterkit.ops.queues.server_url import GUIDE, ServerUrl
-
     if not (source or sys.stdin.isatty()):
         raise BadInputError("no broker to import from", next_step=f"pass --from URL, or set ${_FROM}")
     source = source or typer.prompt("URL of the old broker (hidden)", hide_input=True, err=True)
@@ -148,8 +143,6 @@ def _review(report: Report, new: str, old: str, guide: str, *, dry_run: bool, as
 
 
 def _take_over(move: ClusterImport, *, as_json: bool) -> None:
-    from clusterkit.extras.imports import import_cluster
-
     old, new, report = move.old, move.new, move.run(stderr)
     if as_json or not move.schedule_only:
         _show(report, "Imported tasks", "moved", as_json=as_json)

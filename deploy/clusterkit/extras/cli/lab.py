@@ -1,12 +1,11 @@
 """The ``clusterkit lab`` commands, which manage a lab: Docker containers that act as test hosts."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+lazy from rich.table import Table
 
 from clusterkit.extras.lab.plan import DEFAULT_HOSTS, MAX_HOSTS
 from clusterkit.ops.build.images import RELEASES, Release
@@ -16,11 +15,8 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.monitor.durations import duration
-
-if TYPE_CHECKING:
-    from rich.table import Table
-
-    from clusterkit.extras.lab import lab as labs
+lazy from clusterkit.extras.lab import lab as labs
+lazy from clusterkit.extras.lab import ssh
 
 DEFAULT_LAB = "lab"
 
@@ -54,8 +50,6 @@ def lab_up(
       clusterkit lab up
       clusterkit lab up --hosts 3 --lab small --debian bookworm
     """
-    from clusterkit.extras.lab import lab as labs
-
     with Progress(f"lab {lab}", labs.PHASES, stderr) as progress:
         done = labs.up(labs.Lab(lab, ROOT), hosts, debian, progress)
     if as_json:
@@ -75,8 +69,6 @@ def lab_status(lab: LabName = DEFAULT_LAB, as_json: Json = False) -> None:
       clusterkit lab status
       clusterkit lab status --json | jq '.hosts[] | select(.state != "running")'
     """
-    from clusterkit.extras.lab import lab as labs
-
     hosts = labs.status(labs.Lab(lab, ROOT))
     if as_json:
         print_json({"lab": lab, "hosts": [asdict(host) for host in hosts]})
@@ -108,9 +100,6 @@ def lab_ssh(
       clusterkit lab ssh h1
       clusterkit lab ssh h1 'sudo journalctl -u ssh | tail'
     """
-    from clusterkit.extras.lab import lab as labs
-    from clusterkit.extras.lab import ssh
-
     where = labs.Lab(lab, ROOT)
     login = ssh.command(where, labs.address(where, host))
     os.execvp(login[0], [*login, *([command] if command else [])])  # noqa: S606 - becomes ssh
@@ -130,8 +119,6 @@ def lab_destroy(
       clusterkit lab destroy
       clusterkit lab destroy --host h8
     """
-    from clusterkit.extras.lab import lab as labs
-
     target = labs.Lab(lab, ROOT)
     if not host:
         hosts = labs.down(target)

@@ -1,20 +1,14 @@
 """Draw the gain by size of call, then throughput, CPU time and memory, as SVG for light and dark themes."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.extras.compare import tables
-from clusterkit.extras.compare.measurements import MEGABYTE
+from clusterkit.extras.compare.measurements import MEGABYTE, Compared, Comparison, Measurement
 from clusterkit.extras.compare.variants import PLAIN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.extras.compare.measurements import Compared, Comparison, Measurement
 
 _WIDTH, _NAMES, _GAP, _VALUE = 960, 150, 14, 84
 _ROW, _BAR, _HEAD, _FOOT = 19, 13, 50, 18

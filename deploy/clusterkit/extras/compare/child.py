@@ -1,7 +1,5 @@
 """Start a helper subprocess for the benchmark, and exchange lines of text with it through pipes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import queue

@@ -1,14 +1,15 @@
 """Benchmark a workload on each variant (a loop, threads, a Celery pool, ...), one variant at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
 import statistics
 import time
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Sequence
+
+lazy import psutil
 
 from clusterkit.extras.compare import usage, workloads
 from clusterkit.extras.compare.child import Child, ChildError
@@ -16,15 +17,9 @@ from clusterkit.extras.compare.measurements import Compared, Measurement
 from clusterkit.extras.compare.variants import VARIANTS, Variant
 from clusterkit.extras.comparison.app import AWAIT, CALL
 from clusterkit.runtime.errors import TaskFailedError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    import psutil
-
-    from clusterkit.extras.compare.workloads import Work
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.extras.compare.workloads import Work
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: A round times out after this many seconds, or this multiple of the plain loop's time if that is longer.
 _TIMEOUT, _TIMEOUT_FACTOR = 60.0, 10.0

@@ -1,7 +1,5 @@
 """The results of the `clusterkit compare` benchmark, and their conversion to JSON and CSV."""
 
-from __future__ import annotations
-
 import csv
 import io
 import platform

@@ -1,18 +1,13 @@
 """Write the benchmark results as a self-contained HTML page, an SVG chart, CSV and JSON."""
 
-from __future__ import annotations
-
 import json
 import time
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 from clusterkit.extras.compare import chart, tables
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.extras.compare.measurements import Compared, Comparison
+lazy from clusterkit.extras.compare.measurements import Compared, Comparison
 
 PAGE, PICTURE, TABLE, DATA = "report.html", "compare.svg", "compare.csv", "compare.json"
 

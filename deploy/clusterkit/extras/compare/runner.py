@@ -5,24 +5,25 @@ a command, answered in JSON: `warm [FUNCTION, CALLS]` selects a workload and war
 and `digests` hashes their results.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator, Sequence
+lazy from concurrent import futures
+
+lazy import ppft as pp
+lazy from celery import group
 
 from clusterkit.extras.comparison import calls as comparison
+lazy from clusterkit.runtime import client
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    Calls = Sequence[Sequence[Any]]
-    #: Calls a function (`module:function`) with each list of arguments, and returns the results in order.
-    Map = Callable[[str, Calls], list[Any]]
+type Calls = Sequence[Sequence[Any]]
+#: Calls a function (`module:function`) with each list of arguments, and returns the results in order.
+type Map = Callable[[str, Calls], list[Any]]
 
 
 @contextlib.contextmanager
@@ -34,8 +35,6 @@ def plain(_job: dict[str, Any]) -> Iterator[Map]:
 @contextlib.contextmanager
 def executor(job: dict[str, Any]) -> Iterator[Map]:
     """Yield a function that makes the job's calls in a pool of threads or processes."""
-    from concurrent import futures  # noqa: PLC0415 - only what the variant needs; it loads each pool lazily
-
     create = futures.ThreadPoolExecutor if job["variant"] == "threading" else futures.ProcessPoolExecutor
     with create(job["at_once"]) as pool:
         yield lambda function, calls: list(pool.map(comparison.invoke, [function] * len(calls), calls))
@@ -44,8 +43,6 @@ def executor(job: dict[str, Any]) -> Iterator[Map]:
 @contextlib.contextmanager
 def ppft(job: dict[str, Any]) -> Iterator[Map]:
     """Yield a function that makes the job's calls in Parallel Python (ppft) workers."""
-    import ppft as pp  # noqa: PLC0415
-
     server = pp.Server(ncpus=job["at_once"], ppservers=())
 
     def submit_all(function: str, calls: Calls) -> list[Any]:
@@ -68,10 +65,6 @@ def _invoke(function: str, arguments: list[object]) -> object:
 @contextlib.contextmanager
 def celery(job: dict[str, Any]) -> Iterator[Map]:
     """Yield a function that sends the job's calls as a Celery group and waits for the results."""
-    from celery import group  # noqa: PLC0415
-
-    from clusterkit.runtime import client  # noqa: PLC0415
-
     app = client.connect(path=Path(job["client_file"]))
 
     def submit_all(function: str, calls: Calls) -> list[Any]:

@@ -1,7 +1,5 @@
 """Run the benchmark: start a cluster for the Celery pools, measure each workload, and write the report."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -9,11 +7,14 @@ import sysconfig
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator, Sequence
 
-from clusterkit.extras.compare import measure, report, summary, usage, workloads
+lazy from rich.console import Console
+
+from clusterkit.extras.compare import Selection, measure, report, summary, usage, workloads
 from clusterkit.extras.compare.child import Child, ChildError
-from clusterkit.extras.compare.measurements import Comparison, machine
+from clusterkit.extras.compare.measurements import Compared, Comparison, machine
 from clusterkit.extras.compare.variants import chosen
 from clusterkit.extras.comparison import app as comparison_app
 from clusterkit.extras.comparison import calls as comparison
@@ -23,16 +24,8 @@ from clusterkit.ops.common.signals import signals_interrupt
 from clusterkit.ops.operations.deploy import down, restart, up
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from rich.console import Console
-
-    from clusterkit.extras.compare import Selection
-    from clusterkit.extras.compare.measurements import Compared
-    from clusterkit.extras.compare.workloads import Work
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.extras.compare.workloads import Work
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The app that a comparison cluster must run.
 APP: Final = "clusterkit.extras.comparison.app:app"

@@ -3,8 +3,6 @@
 `python -m clusterkit.extras.compare.site SECONDS PAGES` prints the URL and serves until stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

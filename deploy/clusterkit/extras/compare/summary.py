@@ -4,16 +4,12 @@ Two runs on one machine must not contradict each other. So a conclusion has to h
 conclusions have a gap between their thresholds, and none is drawn on a busy machine.
 """
 
-from __future__ import annotations
+from typing import Final, Literal
+lazy from collections.abc import Iterable, Iterator
 
-from typing import TYPE_CHECKING, Final, Literal
+lazy from clusterkit.extras.compare.measurements import Compared, Measurement
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.extras.compare.measurements import Compared, Measurement
-
-Verdict = Literal["faster", "no gain", "unclear"]
+type Verdict = Literal["faster", "no gain", "unclear"]
 
 #: With fewer rounds, their spread says too little.
 MIN_ROUNDS: Final = 3
@@ -21,11 +17,13 @@ MIN_ROUNDS: Final = 3
 NO_GAIN, FASTER = 1.2, 1.35
 #: The largest share of CPU time in an I/O-bound call, and the smallest in a CPU-bound call.
 _WAITS, _COMPUTES = 0.4, 0.75
-_HEADINGS: Final[dict[Verdict, str]] = {
-    "faster": "Faster than the plain loop in every round",
-    "no gain": "Little or no gain in any round",
-    "unclear": "No conclusion, because the rounds disagree or the gain is small",
-}
+_HEADINGS: Final[frozendict[Verdict, str]] = frozendict(
+    {
+        "faster": "Faster than the plain loop in every round",
+        "no gain": "Little or no gain in any round",
+        "unclear": "No conclusion, because the rounds disagree or the gain is small",
+    }
+)
 
 
 def verdict(compared: Compared, result: Measurement) -> Verdict:

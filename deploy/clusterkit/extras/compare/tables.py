@@ -1,30 +1,26 @@
 """Print the results of the `clusterkit compare` benchmark as terminal tables."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
+
+lazy from rich.console import Console
 
 from clusterkit.extras.compare import summary
-from clusterkit.extras.compare.measurements import MEGABYTE
+from clusterkit.extras.compare.measurements import MEGABYTE, Compared, Comparison, Measurement
 from clusterkit.ops.common.tables import new_table
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rich.console import Console
-
-    from clusterkit.extras.compare.measurements import Compared, Comparison, Measurement
-
 #: Column heading -> the function that formats its cell.
-COLUMNS: Final[dict[str, Callable[[Compared, Measurement], str]]] = {
-    "calls/s": lambda _, result: f"{result.rate:.1f}",
-    "spread": lambda _, result: _span(min(result.rates), max(result.rates)),
-    "x plain": lambda compared, result: f"{compared.times(result):.1f}",
-    "CPU ms": lambda _, result: f"{1000 * result.processor:.1f}",
-    "servers": lambda _, result: f"{1000 * result.servers:.1f}" if result.celery else "",
-    "MB": lambda _, result: f"{result.memory / MEGABYTE:.0f}",
-}
+COLUMNS: Final[frozendict[str, Callable[[Compared, Measurement], str]]] = frozendict(
+    {
+        "calls/s": lambda _, result: f"{result.rate:.1f}",
+        "spread": lambda _, result: _span(min(result.rates), max(result.rates)),
+        "x plain": lambda compared, result: f"{compared.times(result):.1f}",
+        "CPU ms": lambda _, result: f"{1000 * result.processor:.1f}",
+        "servers": lambda _, result: f"{1000 * result.servers:.1f}" if result.celery else "",
+        "MB": lambda _, result: f"{result.memory / MEGABYTE:.0f}",
+    }
+)
 LEGEND: Final = (
     "calls/s: median of the rounds, excluding pool start-up. spread: the slowest and the fastest round."
     " CPU ms: user and system time per call in the caller and its workers. servers: the same in RabbitMQ and"

@@ -1,22 +1,18 @@
 """Measure the CPU time and memory of process trees, including short-lived children."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import Callable, Iterable
 
 import psutil
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+lazy from clusterkit.ops.inventory.model import Cluster
 
-    from clusterkit.ops.inventory.model import Cluster
-
-    Processes = Callable[[], Iterable[psutil.Process]]
+type Processes = Callable[[], Iterable[psutil.Process]]
 
 #: Seconds between memory samples.
 INTERVAL: Final = 0.5

@@ -1,18 +1,14 @@
 """The systems that the benchmark compares, called variants: a loop, threads, processes and Celery pools."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
+lazy from collections.abc import Iterable
 
 from clusterkit.ops.inventory.model import AUTO_CONCURRENCY, POOLS, Pool
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-Kind = Literal["one at a time", "processes", "threads", "coroutines", "greenlets"]
+type Kind = Literal["one at a time", "processes", "threads", "coroutines", "greenlets"]
 
 #: The baseline variant.
 PLAIN: Final = "plain"
@@ -36,14 +32,16 @@ class Variant:
         return wanted or AUTO_CONCURRENCY[self.pool].on(cores)
 
 
-_POOL_KINDS: Final[dict[Pool, Kind]] = {
-    "prefork": "processes",
-    "threads": "threads",
-    "asyncio": "coroutines",
-    "gevent": "greenlets",
-    "eventlet": "greenlets",
-    "solo": "one at a time",
-}
+_POOL_KINDS: Final[frozendict[Pool, Kind]] = frozendict(
+    {
+        "prefork": "processes",
+        "threads": "threads",
+        "asyncio": "coroutines",
+        "gevent": "greenlets",
+        "eventlet": "greenlets",
+        "solo": "one at a time",
+    }
+)
 
 VARIANTS: Final[tuple[Variant, ...]] = (
     Variant(PLAIN, "plain loop", "one at a time", "solo"),

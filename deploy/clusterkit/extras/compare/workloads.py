@@ -1,7 +1,5 @@
 """The workloads of the benchmark: built-in CPU-bound and I/O-bound functions, or a user's own function."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, replace
@@ -11,12 +9,12 @@ from clusterkit.extras.comparison import calls as comparison
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util import json_arguments
 
-Limit = Literal["cpu", "io", "own"]
+type Limit = Literal["cpu", "io", "own"]
 
 #: The first number that is tested for primality. From here on, the cost of a number barely grows.
 PRIMES_START: Final = 1_000_000
 #: The sizes of the CPU-bound workload: the seconds of one call and, without N, the fewest calls of a round.
-CPU_SIZES: Final = {"short": (0.005, 60), "medium": (0.05, 12), "long": (0.5, 6)}
+CPU_SIZES: Final = frozendict({"short": (0.005, 60), "medium": (0.05, 12), "long": (0.5, 6)})
 #: Without N, the pages of the test site, and the most calls that a system makes to it.
 PAGES, CRAWL_CALLS = 6, 60
 #: The latency of the test site in seconds.

@@ -1,20 +1,14 @@
 """Work out what happened to each task of a drill (a fault-injection test): completed, lost or repeated."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from clusterkit.extras.drills.publish_log import SPECIAL, task_id
+from clusterkit.extras.drills.publish_log import SPECIAL, Sent, task_id
 from clusterkit.runtime.core.builtin.drill import ON_PURPOSE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from clusterkit.extras.drills.executions import Execution
-    from clusterkit.extras.drills.publish_log import Sent
+lazy from clusterkit.extras.drills.executions import Execution
 
 #: A task is late if it waits more than this multiple of the p95 wait before the fault, ...
 _LATE_FACTOR: Final = 3

@@ -1,12 +1,14 @@
 """The context passed to each fault-injection function, and helpers that choose what the fault hits."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final  # noqa: TID251
+lazy import random
+lazy from collections.abc import Callable, Iterator
+
+lazy from celery import Celery
 
 from clusterkit.extras.drills.executions import Store
 from clusterkit.extras.lab import machines, power
@@ -15,18 +17,12 @@ from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import ClusterkitError
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
-
-    from celery import Celery
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.extras.drills.host_actions import Hosts
     from clusterkit.extras.drills.load import Sender
     from clusterkit.extras.drills.producer import Producer
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
-
 
 #: Seconds that a host may take to shut down.
 _SHUTDOWN: Final = 60

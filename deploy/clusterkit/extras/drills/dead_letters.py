@@ -1,17 +1,11 @@
 """Find a drill's messages among the dead letters or the failed tasks by their task ids."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from clusterkit.extras.drills.publish_log import id_prefix
 from clusterkit.ops.queues.dead_letters import sole_reader
 from clusterkit.ops.queues.transport import connected
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def take(cluster: Cluster, drill: str, *, keep: bool, queue: str = DEAD_LETTERS) -> set[str]:

@@ -7,27 +7,21 @@ To define a full-disk fault, declare ``Spec(..., isolates="results", obstacle=di
 fault's function, use ``with disks.full(context, "results", host):``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
+lazy from collections.abc import Callable, Iterator
 
-from clusterkit.extras.drills.context import is_lab
+from clusterkit.extras.drills.context import FaultContext, is_lab
 from clusterkit.extras.drills.host_actions import Hosts, Timer
+lazy from clusterkit.ops.inventory.model import Cluster
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.extras.drills.context import FaultContext
-    from clusterkit.ops.inventory.model import Cluster
-
-Server = Literal["brokers", "results"]
+type Server = Literal["brokers", "results"]
 
 #: Each server's data directory, relative to the cluster's home.
-_DIRECTORY: Final[dict[Server, str]] = {"brokers": "rabbitmq/data", "results": "valkey"}
+_DIRECTORY: Final[frozendict[Server, str]] = frozendict({"brokers": "rabbitmq/data", "results": "valkey"})
 #: The tmpfs's source name. No script resizes, fills or unmounts a filesystem with another name.
 _SOURCE: Final = "clusterkit-drill"
 #: Free space on the tmpfs, in KiB: four times the largest default `disk_free_limit`. It takes no memory.

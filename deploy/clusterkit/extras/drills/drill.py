@@ -1,13 +1,13 @@
 """Run one drill: start sending tasks, inject the fault, wait for the tasks, and count any lost ones."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import random
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import redis.exceptions
 from amqp.exceptions import AMQPError
@@ -25,16 +25,11 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from clusterkit.extras.drills.executions import Execution
-    from clusterkit.extras.drills.faults import Fault
-    from clusterkit.extras.drills.outcome import Outcome
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.extras.drills.executions import Execution
+lazy from clusterkit.extras.drills.faults import Fault
+lazy from clusterkit.extras.drills.outcome import Outcome
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
 
 LOAD, FAULT, END, HEALTH, ACCOUNT = "Load", "Fault", "Wait for tasks", "Wait for health", "Account"
 PHASES: Final = (LOAD, FAULT, END, HEALTH, ACCOUNT)

@@ -1,19 +1,15 @@
 """Read the execution records and results of a drill's tasks from the result store."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
+lazy from pathlib import Path
 
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.builtin import drill
 from clusterkit.runtime.core.store.connection import store_client
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 #: Seconds that a query waits for a failover of the store.
 _TIMEOUT: Final = 60.0

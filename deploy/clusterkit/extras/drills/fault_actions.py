@@ -1,11 +1,11 @@
 """Process, host and network faults. Each is a context manager that injects the fault and undoes it."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import time
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
+lazy from collections.abc import Iterator
+lazy from contextlib import AbstractContextManager
 
 from rich.console import Console
 
@@ -23,13 +23,8 @@ from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from contextlib import AbstractContextManager
-
-    from clusterkit.extras.drills.context import FaultContext
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.extras.drills.context import FaultContext
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
 #: How many pool processes are killed: a single one may have been idle.
 _CHILDREN: Final = 8

@@ -1,10 +1,10 @@
 """The catalog of faults, each with its action, expected effect, duration and requirements."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final  # noqa: TID251
+lazy from collections.abc import Callable
+lazy from contextlib import AbstractContextManager
 
 from clusterkit.extras.drills import (
     context,
@@ -19,14 +19,11 @@ from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
+lazy from clusterkit.ops.inventory.model import Cluster
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.extras.drills.context import FaultContext
     from clusterkit.extras.drills.disks import Server
-    from clusterkit.ops.inventory.model import Cluster
 
 #: The fewest brokers that keep a majority without one of them.
 _MAJORITY: Final = 3

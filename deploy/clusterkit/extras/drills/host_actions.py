@@ -1,17 +1,13 @@
 """Build and run the shell scripts that inject faults on hosts: kill, restart, partition, raise alarms."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from shlex import quote
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.remote import playbook, session
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _TABLE: Final = "clusterkit_fault"
 

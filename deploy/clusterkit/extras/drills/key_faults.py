@@ -1,22 +1,16 @@
 """Fault-injection tests of clusterkit's task options `concurrency_limit` and `unique` (deduplication)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator
 
-from clusterkit.extras.drills.context import loaded_queues
+from clusterkit.extras.drills.context import FaultContext, loaded_queues
 from clusterkit.extras.drills.fault_actions import pool_child
 from clusterkit.extras.drills.publish_log import SPECIAL, task_id
 from clusterkit.ops.build.images import until
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.runtime.core.builtin import drill
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.extras.drills.context import FaultContext
 
 _LIMITED_TASKS: Final = 40
 _UNIQUE_CALLS, _UNIQUE_KEYS = 200, 5

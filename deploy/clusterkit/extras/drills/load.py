@@ -3,8 +3,6 @@
 python -m clusterkit.extras.drills.load OPTIONS-AS-JSON
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -13,7 +11,8 @@ import threading
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
 
 from celery import Celery
 
@@ -22,15 +21,10 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote import reachability
 from clusterkit.runtime import client, configure
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
-from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.core.builtin.drill import DRILL, Kind
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import RefusedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.runtime.core.builtin.drill import Kind
 
 #: Maximum publishes per thread and second: one takes a few milliseconds, up to 50 on a busy machine.
 _PER_THREAD: Final = 10

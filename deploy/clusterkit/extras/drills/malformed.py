@@ -4,18 +4,13 @@ Drills also run against unmodified Celery for comparison, so this module omits m
 unmodified worker.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Mapping
 
 from clusterkit.runtime.core.builtin.drill import DRILL
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-
-Content = tuple[dict[str, Any], Any]
+type Content = tuple[dict[str, Any], Any]
 """Headers and body of a message."""
 
 

@@ -1,29 +1,22 @@
 """Faults that a drill causes by sending problematic messages. Each fault is a context manager."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterable, Iterator
+lazy from contextlib import AbstractContextManager
 
-from clusterkit.extras.drills.context import pool_queues, prefork_queue
+from clusterkit.extras.drills.context import FaultContext, pool_queues, prefork_queue
 from clusterkit.extras.drills.fault_actions import broker_node, rolling_release
 from clusterkit.extras.drills.malformed import KINDS, content
 from clusterkit.extras.drills.publish_log import SPECIAL, task_id
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.runtime.core.builtin.drill import DRILL
+from clusterkit.runtime.core.builtin.drill import DRILL, Kind
 from clusterkit.runtime.core.store import revokes as revoked
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from contextlib import AbstractContextManager
-
-    from clusterkit.extras.drills.context import FaultContext
-    from clusterkit.runtime.core.builtin.drill import Kind
 
 #: Messages of each special kind.
 _MESSAGES: Final = 3

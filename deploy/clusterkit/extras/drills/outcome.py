@@ -1,24 +1,19 @@
 """The results of one drill and of a series of drills, and the JSON file in which they are saved."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Mapping
+lazy from pathlib import Path
 
 from pydantic import ConfigDict, TypeAdapter, with_config
 
 from clusterkit.extras.drills.accounting import Account, Window, percentile
 from clusterkit.extras.drills.scheduler_checks import ScheduleCheck  # noqa: TC001 - pydantic reads it
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from clusterkit.extras.drills.executions import Execution
-    from clusterkit.extras.drills.publish_log import Sent
+lazy from clusterkit.extras.drills.executions import Execution
+lazy from clusterkit.extras.drills.publish_log import Sent
 
 RESULT: Final = "run.json"
 

@@ -1,19 +1,14 @@
 """The drill that pauses every queue under load, and checks that no task starts until they are resumed."""
 
-from __future__ import annotations
-
 import contextlib
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.extras.drills.fault_actions import rolling_release
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.operations import pause
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.extras.drills.context import FaultContext
+lazy from clusterkit.extras.drills.context import FaultContext
 
 #: Seconds that the running tasks may take to finish.
 _FINISH: Final = 120.0

@@ -1,7 +1,5 @@
 """Start, stop, kill and restart the producer process of a drill."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess
@@ -9,13 +7,11 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from clusterkit.extras.drills import publish_log
 from clusterkit.ops.common.errors import DeployError
-
-if TYPE_CHECKING:
-    from clusterkit.extras.drills.load import Options
+lazy from clusterkit.extras.drills.load import Options
 
 #: Seconds that the producer may take to finish, in addition to what its rate requires.
 _END: Final = 600.0

@@ -8,17 +8,13 @@
 An intent without a later event has an unknown outcome: the producer was killed during the publish.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
 import uuid
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from typing import Any, Self
+lazy from pathlib import Path
 
 #: Numbers from here on are messages that a fault sent, not the load.
 SPECIAL = 1_000_000_000

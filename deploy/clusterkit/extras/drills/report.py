@@ -1,17 +1,12 @@
 """Render the results of a series of drills (fault-injection tests) as a self-contained HTML page."""
 
-from __future__ import annotations
-
 import time
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 from clusterkit.extras.drills import accounting, tables, timeline
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.extras.drills.outcome import Outcome, Run
+lazy from clusterkit.extras.drills.outcome import Outcome, Run
 
 REPORT: Final = "report.html"
 

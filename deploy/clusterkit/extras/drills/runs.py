@@ -1,12 +1,13 @@
 """Select drills (one by name, all, or a random sample), run them, and save their results."""
 
-from __future__ import annotations
-
 import os
 import random
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
+
+lazy from rich.console import Console
 
 from clusterkit.extras.drills import drill, report
 from clusterkit.extras.drills.faults import Fault
@@ -18,14 +19,8 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rich.console import Console
-
-    from clusterkit.extras.drills.drill import Plan
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.extras.drills.drill import Plan
+lazy from clusterkit.ops.inventory.model import Cluster
 
 ALL, RANDOM = "all", "random"
 #: The number of drills in a random run.

@@ -1,25 +1,19 @@
 """Schedule a task every second, to measure gaps and duplicates during a scheduler failover."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator
 
 from celery.schedules import schedule
 from redbeat import RedBeatSchedulerEntry
 from redbeat.schedulers import get_redis
+lazy from celery import Celery
 
 from clusterkit.runtime.core.builtin.drill import DRILL
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from celery import Celery
-
-    from clusterkit.extras.drills.executions import Execution
+lazy from clusterkit.extras.drills.executions import Execution
 
 #: The sequence number of every scheduled task, which distinguishes these tasks from the producer's.
 SCHEDULED: Final = -1

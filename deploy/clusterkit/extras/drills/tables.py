@@ -1,17 +1,13 @@
 """Format drill results as a terminal table, or as a Markdown table that can compare two runs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.extras.drills.outcome import Outcome, Run
+lazy from clusterkit.extras.drills.outcome import Outcome, Run
 
 _NOTHING: Final = "-"
 #: Characters of the widest table on a terminal.
@@ -48,25 +44,27 @@ def _count(number: int) -> str:
     return str(number) if number else _NOTHING
 
 
-COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
-    "sent": lambda outcome: str(outcome.ledger.sent),
-    "confirmed": lambda outcome: str(outcome.ledger.confirmed),
-    "ran once": lambda outcome: str(outcome.ledger.once),
-    "lost": _lost,
-    "started twice": lambda outcome: _count(outcome.ledger.started_again),
-    "done twice": lambda outcome: _count(outcome.ledger.completed_again),
-    "dead letters": lambda outcome: _count(len(outcome.ledger.dead)),
-    "revoked": lambda outcome: _with_ran(outcome.ledger.revoked, outcome.ledger.revoked_but_ran),
-    "unknown": lambda outcome: _with_ran(outcome.ledger.unknown, outcome.ledger.unknown_but_ran),
-    "producer's errors": _errors,
-    "no result": lambda outcome: _count(outcome.ledger.results_missing),
-    "wrong result": lambda outcome: str(outcome.ledger.results_wrong),
-    "delay p50 / p95 / max, s": _delays,
-    "recovery, s": lambda outcome: f"{outcome.ledger.recovery:.0f}",
-    "healthy, s": _healthy,
-}
+COLUMNS: Final[frozendict[str, Callable[[Outcome], str]]] = frozendict(
+    {
+        "sent": lambda outcome: str(outcome.ledger.sent),
+        "confirmed": lambda outcome: str(outcome.ledger.confirmed),
+        "ran once": lambda outcome: str(outcome.ledger.once),
+        "lost": _lost,
+        "started twice": lambda outcome: _count(outcome.ledger.started_again),
+        "done twice": lambda outcome: _count(outcome.ledger.completed_again),
+        "dead letters": lambda outcome: _count(len(outcome.ledger.dead)),
+        "revoked": lambda outcome: _with_ran(outcome.ledger.revoked, outcome.ledger.revoked_but_ran),
+        "unknown": lambda outcome: _with_ran(outcome.ledger.unknown, outcome.ledger.unknown_but_ran),
+        "producer's errors": _errors,
+        "no result": lambda outcome: _count(outcome.ledger.results_missing),
+        "wrong result": lambda outcome: str(outcome.ledger.results_wrong),
+        "delay p50 / p95 / max, s": _delays,
+        "recovery, s": lambda outcome: f"{outcome.ledger.recovery:.0f}",
+        "healthy, s": _healthy,
+    }
+)
 #: The color of a column that is not 0. A missing result is less severe than a lost task.
-_COLORS: Final = {"lost": "bold red", "wrong result": "bold red", "no result": "yellow"}
+_COLORS: Final = frozendict({"lost": "bold red", "wrong result": "bold red", "no result": "yellow"})
 
 
 def show(run: Run, console: Console) -> None:

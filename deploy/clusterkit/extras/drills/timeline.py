@@ -1,14 +1,10 @@
 """Draw an SVG chart of a drill: task throughput and delay over time, with the fault's period shaded."""
 
-from __future__ import annotations
-
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.extras.drills.outcome import Outcome
+lazy from clusterkit.extras.drills.outcome import Outcome
 
 _WIDTH, _LEFT, _RIGHT = 720, 44, 8
 #: Top and height of the two panels.

@@ -4,13 +4,13 @@ The old cluster first stops running tasks. Results and revoked task ids are move
 Every step is safe to repeat, so an interrupted move can simply be run again.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 import redis.exceptions
+lazy from rich.console import Console
 
 from clusterkit.extras.imports.importing import MESSAGES, RESULTS, Report, unresponsive_nodes
 from clusterkit.ops.common.errors import ClusterUnhealthyError
@@ -41,14 +41,8 @@ from clusterkit.runtime.errors import (
 )
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Broker, Queue
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.management import Broker, Queue
 
 GUIDE: Final = "docs/howto/migrate.md#move-to-another-cluster"
 _SCHEDULE, _PRODUCERS = "Schedule", "Producers"

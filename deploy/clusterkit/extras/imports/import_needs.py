@@ -1,9 +1,8 @@
 """Find out what an imported message and the later steps of its workflow need from the cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterator
 
 from kombu.serialization import registry
 
@@ -12,12 +11,8 @@ from clusterkit.ops.state.records import releases
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.parameters import Parameters
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.transport import Message
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.queues.transport import Message
 
 #: The task that polls for the results of a chord's header, with backends that cannot count them.
 _UNLOCK: Final = "celery.chord_unlock"

@@ -8,8 +8,6 @@ would restart delays and leave results behind. kombu's Redis consumer is not use
 before recording it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -18,7 +16,8 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator, Sequence
 
 import redis.exceptions
 
@@ -26,9 +25,9 @@ from clusterkit.extras.imports.import_needs import Lacks, Reviewer, names
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.queues import shovel, sources
-from clusterkit.ops.queues.server_url import GUIDE
+from clusterkit.ops.queues.server_url import GUIDE, ServerUrl
 from clusterkit.ops.queues.sources import Effect
-from clusterkit.ops.queues.transport import Publisher, connected, interruptible
+from clusterkit.ops.queues.transport import Message, Publisher, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state.lock import audited
@@ -41,14 +40,8 @@ from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, In
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.plurals import counted
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.server_url import ServerUrl
-    from clusterkit.ops.queues.transport import Message
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
 
 RESULTS, MESSAGES = PHASES = ("Results", "Messages")
 #: Messages that are read from one queue before it is the next queue's turn.

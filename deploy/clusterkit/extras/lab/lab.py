@@ -4,20 +4,19 @@ Containers and networks are found by their Docker labels. Only the SSH key pair,
 are stored on disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterable
 
 import yaml
 
 from clusterkit.extras.lab import machines, plan, ssh
-from clusterkit.extras.lab.machines import Lab
+from clusterkit.extras.lab.machines import Container, Lab
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
@@ -25,13 +24,8 @@ from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.inventory.project_root import SHARED_SETTINGS, is_kit
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError, NoClusterError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from clusterkit.extras.lab.machines import Container
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Group
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Group
 
 __all__ = ["PHASES", "HostStatus", "Lab", "Up", "address", "down", "remove", "status", "up"]
 

@@ -1,7 +1,5 @@
 """Manage a lab's Docker containers and network."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json
@@ -10,15 +8,13 @@ import re
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterable
 
 from clusterkit.extras.lab import plan
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 #: Memory limit per host, so that a leak cannot exhaust the real machine.
 MEMORY: Final = "4g"

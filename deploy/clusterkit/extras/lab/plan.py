@@ -1,17 +1,12 @@
 """Compute the inventory groups, IP addresses and inventory files of a lab (containers used as test hosts)."""
 
-from __future__ import annotations
-
 import ipaddress
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Mapping
 
 from clusterkit.ops.common.errors import PreflightError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.ops.inventory.model import Group
+lazy from clusterkit.ops.inventory.model import Group
 
 DEFAULT_HOSTS: Final = 7
 #: Fits in a /24 subnet, and is more than one machine can run.

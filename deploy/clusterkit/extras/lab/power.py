@@ -5,20 +5,15 @@ Killing a container keeps its page cache, so it loses no data. A host's data is 
 survive, as on a disk without a volatile write cache. /usr is not on the image.
 """
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from clusterkit.extras.lab import machines, plan, ssh
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.extras.lab.machines import Lab
+lazy from clusterkit.extras.lab.machines import Lab
 
 #: Seconds in which every host starts `_CUT`, so that all are cut at the same time.
 _LEAD: Final = 1.5

@@ -1,22 +1,17 @@
 """SSH access to lab hosts: key pair, known_hosts and readiness checks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
 import subprocess
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Mapping
 
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.state.credentials.vault import write_private
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from clusterkit.extras.lab.machines import Lab
+lazy from clusterkit.extras.lab.machines import Lab
 
 #: The login user on lab hosts; has passwordless sudo.
 ADMIN: Final = "admin"

@@ -1,7 +1,5 @@
 """Build the app's wheel from any kind of source: a package, a plain folder, a wheel or a git URL."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil
@@ -12,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Sequence
 
 from packaging.requirements import Requirement
 
@@ -22,12 +20,8 @@ from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from clusterkit.ops.build.requirements import Line
-    from clusterkit.ops.inventory.model import AppSource
+lazy from clusterkit.ops.build.requirements import Line
+lazy from clusterkit.ops.inventory.model import AppSource
 
 
 @dataclass(frozen=True)

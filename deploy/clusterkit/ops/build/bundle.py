@@ -4,21 +4,17 @@ A bundle is a tar archive of packages, their apt index, and ``bundle.json`` with
 architecture. It includes all dependencies down to libc, and each host installs the ones that it lacks.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Sequence
 
 from clusterkit.ops.build import images
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import DeployError, PreflightError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 #: Relative to the checkout.
 FOLDER: Final = Path(".cluster") / "bundles"

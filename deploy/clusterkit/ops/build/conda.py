@@ -4,8 +4,6 @@
 Installing reads only the lock file, so it needs neither a package index nor a dependency solver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -19,22 +17,22 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator, Mapping
 
 import httpx
+lazy import rattler
+lazy from rattler.exceptions import InstallerError
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import PreflightError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 #: The environment variable with the URL of a mirror of the channel.
 MIRROR: Final = "CLUSTERKIT_CONDA_MIRROR"
 RETRY: Final = f"if a download failed, check the network or set {MIRROR} to a mirror of conda-forge"
 _CHANNEL: Final = "conda-forge"
 #: `uname -m` -> conda's name of the platform.
-PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+PLATFORMS: Final = frozendict({"x86_64": "linux-64", "aarch64": "linux-aarch64"})
 #: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
 _GLIBC: Final = "2.28"
 #: Seconds. A short connect timeout makes the fallback quick; a caching proxy may be slow to respond.
@@ -142,8 +140,6 @@ def _remove_unused_plugins(prefix: Path) -> None:
 
 
 def _channel() -> str:
-    import rattler  # noqa: PLC0415 - a 90 MB library that a warm cache does not need
-
     return (os.environ.get(MIRROR) or rattler.Channel(_CHANNEL).base_url).rstrip("/")
 
 
@@ -195,9 +191,6 @@ def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> t
 
 async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
     """Unpack ``archives`` into ``prefix``, and rewrite the paths embedded in their files to ``prefix``."""
-    import rattler  # noqa: PLC0415 - as above
-    from rattler.exceptions import InstallerError  # noqa: PLC0415
-
     records = []
     for archive, digest in archives.items():
         name, version, build = archive.name.removesuffix(".conda").removesuffix(".tar.bz2").rsplit("-", 2)

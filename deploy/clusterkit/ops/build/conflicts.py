@@ -1,23 +1,17 @@
 """Explain why the app's dependencies cannot be resolved, with every conflict and a fix for each kind."""
 
-from __future__ import annotations
-
 import os
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError
-from clusterkit.ops.build.wheels import name_of
+from clusterkit.ops.build.wheels import Target, name_of
 from clusterkit.ops.common.errors import ReleaseError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.build.wheels import Target
+lazy from clusterkit.ops.build.app_wheel import App
 
 _MAX_CONFLICTS: Final = 10
 #: The number of lines to show from each end of a long explanation.

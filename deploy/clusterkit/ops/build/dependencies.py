@@ -6,8 +6,6 @@ requirements: as preferences, they would let untested versions into a release. A
 packages on a Python that the lock file is not for, so that range limits the release's Python.
 """
 
-from __future__ import annotations
-
 import email
 import hashlib
 import os
@@ -17,7 +15,8 @@ import shutil
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Sequence
 
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
@@ -28,14 +27,12 @@ from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_wheel import App
 
 #: Lock file -> its tool. All but uv are installed on first use, from ``requirements/TOOL.txt``.
-LOCKS: Final = {"uv.lock": "uv", "poetry.lock": "poetry", "pdm.lock": "pdm", "Pipfile.lock": "pipenv"}
+LOCKS: Final = frozendict(
+    {"uv.lock": "uv", "poetry.lock": "poetry", "pdm.lock": "pdm", "Pipfile.lock": "pipenv"}
+)
 _NO_CATEGORIES: Final = {"build-system", "packages", "pipenv", "requires", "scripts", "source"}
 #: Prints a Poetry constraint, such as ^3.12, as Poetry writes it into a wheel's Requires-Python.
 _POETRY_PYTHON: Final = (

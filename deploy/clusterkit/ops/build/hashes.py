@@ -4,26 +4,21 @@
 clusterkit or the inventory adds it, or if it is a local project or a git commit, which have none.
 """
 
-from __future__ import annotations
-
 import email
 import re
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Mapping
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import requirements, wheels
 from clusterkit.ops.common.errors import ReleaseError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.build.requirements import Line
-    from clusterkit.ops.build.wheels import IndexFile, Target
+lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.requirements import Line
+lazy from clusterkit.ops.build.wheels import IndexFile, Target
 
 #: A line of uv's output for a file from an index or a URL.
 _DOWNLOADED: Final = re.compile(r"([\w.-]+)(?:==| @ https?:).*")

@@ -3,21 +3,17 @@
 Neither service imports the app, so both use the package versions that clusterkit pins, not the app's.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zipfile
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build.wheels import metadata, name_of
 from clusterkit.ops.state.sharing import layer
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _PACKAGES: Final = ("celery", "flower", "packaging", "prometheus-client", "redis")
 #: A dependency that belongs to no extra.

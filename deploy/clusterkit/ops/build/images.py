@@ -1,7 +1,5 @@
 """Set up the Docker engine, and pull or build images for test hosts, package downloads and Compose."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil
@@ -10,15 +8,13 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 Release = Literal["trixie", "bookworm", "forky"]
 #: The Debian releases that images can be built on. The first is the default.

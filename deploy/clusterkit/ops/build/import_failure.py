@@ -1,24 +1,18 @@
 """Explain why a release's app cannot be imported, and where the project has a module that is missing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.build import dependencies, plain_folder, requirements
 from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.release import import_error
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The next step when a release's app cannot be imported, and the import check names none.
 _CORRECT_APP: Final = (

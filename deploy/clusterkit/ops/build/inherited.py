@@ -5,25 +5,20 @@ and must not be able to add code to a new release. The exception is a wheel comp
 differs with each compilation. It is reused if the archive has the signature of the cluster's vault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection, Mapping
+lazy from pathlib import Path
 
 from clusterkit.ops.build.resolver import pins
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import archives, layer, shared
 from clusterkit.ops.state.sharing.host_link import LinkError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.build.wheels import Target
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.build.wheels import Target
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The members of an archive with its versions, and with "HASH-PLATFORM WHEEL" for each source distribution.
 VERSIONS: Final = "requirements.txt"

@@ -3,8 +3,6 @@
 `make requirements` pins the newest patch release of each supported version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -18,6 +16,8 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+lazy from rattler import package_streaming
 
 from clusterkit.ops.build import conda, relocate
 from clusterkit.ops.build.tools import run
@@ -118,8 +118,6 @@ def executable(python: str) -> str:
 
 def _pack(packages: dict[str, str], work: Path) -> Path:
     """Merge ``packages`` into one archive that a host can unpack without conda's tools or Zstandard."""
-    from rattler import package_streaming  # noqa: PLC0415 - a 90 MB library that a warm cache does not need
-
     placeholders = []
     with tarfile.open(work / "python.tar.gz", "w:gz", compresslevel=1) as tar:
         for package in conda.download(packages, work):

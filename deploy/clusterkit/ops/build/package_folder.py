@@ -9,8 +9,6 @@ What cannot move (see `_movable`) is in both places. A hook's ``python manage.py
 so the two copies are made equal.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import re
@@ -20,13 +18,11 @@ import tempfile
 import zipfile
 from collections import Counter
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection
 
 from clusterkit.ops.build import plain_folder, project
 from clusterkit.runtime.core.config.app_setup import PROJECT_FOLDER
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 #: Bytes of added files from which the build reports their size.
 LARGE: Final = 10_000_000

@@ -4,8 +4,6 @@ The cache key is the SHA-256 hash of the package's file on the package index (su
 dependencies, such as URLs, are fetched every time by pip, which checks the hashes that the app lists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -15,16 +13,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+lazy from collections.abc import Callable, Iterator, Mapping
 
 from clusterkit.ops.build import interpreter, project, wheels
 from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError, run
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.build.hashes import Hashes, Listed
     from clusterkit.ops.build.wheels import IndexFile, Target
 

@@ -4,23 +4,19 @@ The folder keeps its layout on the hosts and is added to ``sys.path``, so the ap
 ``manage.py``, templates and other files in the usual places.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterator, Sequence
 
 from clusterkit.ops.build import project
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.loader import source_files
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
 
 #: The folder's name in site-packages. It is not a valid module name, so it cannot shadow a module.
 NAME: Final = APP_FOLDER

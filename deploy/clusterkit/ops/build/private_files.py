@@ -3,8 +3,6 @@
 A file is private if git ignores it and nothing names it, or if a cluster reads it on the control machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -12,16 +10,12 @@ import zipfile
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Iterator
 
 from clusterkit.ops.build import plain_folder, project
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.loader import source_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 @dataclass(frozen=True)

@@ -1,21 +1,17 @@
 """List and copy a project's source files, and name those that a release must not have."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection, Iterable, Iterator
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.loader import is_inventory
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
 
 #: Tool artifacts to exclude at any depth, and names to exclude only at the top level.
 _ARTIFACTS: Final = {

@@ -1,16 +1,12 @@
 """Delete old release archives, and the wheels that only they need, from a cluster's state directory."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
+lazy from pathlib import Path
 
 from clusterkit.ops.state.sharing import layer
 from clusterkit.ops.state.sharing.archives import KEEP_DEPLOYED
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 #: The number of newest builds to keep, deployed or not, so that a retry need not build again.
 _KEEP_BUILT: Final = 2

@@ -4,8 +4,6 @@ A host's own Python is used if it satisfies the app and the inventory. Otherwise
 closest version that does. For example, an app that requires ``>=3.12`` gets 3.12 on a host that has 3.11.
 """
 
-from __future__ import annotations
-
 import email
 import hashlib
 import json
@@ -14,7 +12,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Collection
+lazy from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
@@ -27,13 +26,8 @@ from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import PYTHONS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-    from pathlib import Path
-
-    from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 @dataclass(frozen=True)

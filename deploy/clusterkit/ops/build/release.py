@@ -6,8 +6,6 @@ release's id is a digest of the app and of all other wheels, so equal ids mean e
 deployed versions of the dependencies (`inherited`), so an unchanged app gives the same id on every machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -18,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from packaging.requirements import Requirement
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
@@ -46,10 +44,8 @@ from clusterkit.ops.inventory import project_root
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import layer, shared
 from clusterkit.ops.state.sharing.archives import IDENTITY, KEEP_DEPLOYED
-
-if TYPE_CHECKING:
-    from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.inventory.model import AppSource, Cluster
+lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.inventory.model import AppSource, Cluster
 
 __all__ = ["Release", "Target", "build", "existing", "own_target"]
 

@@ -1,17 +1,13 @@
 """Fetch a project from a pip-style git URL: ``git+https://server/project@tag#subdirectory=worker``."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
+lazy from pathlib import Path
 
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class _Location(NamedTuple):

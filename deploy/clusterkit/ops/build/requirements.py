@@ -1,7 +1,5 @@
 """Read requirements files with pip's parser, which knows their encodings, continuations and includes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -10,17 +8,15 @@ import sys
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
+lazy from collections.abc import Iterable, Sequence
 
 from packaging.requirements import InvalidRequirement, Requirement
 
 from clusterkit.ops.build.dependencies import LOCKS
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 #: A path or URL with its optional parts: ``shop[art] @ file:///src/shop[art]#egg=shop ; os_name == "posix"``.
 _LOCATION: Final = re.compile(r"(?:[\w.-]+\s*(?:\[.*?\])?\s*@\s*)?(?:file:(?://)?)?([^\[#?;]*)")

@@ -5,8 +5,6 @@ lock file or requirements, clusterkit's lock file, and the deployed release. Oth
 clusterkit itself requires only the version ranges in its runtime library's ``pyproject.toml``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -15,7 +13,8 @@ import tempfile
 import tomllib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
+lazy from collections.abc import Collection, Iterable, Mapping
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -27,18 +26,16 @@ from clusterkit.ops.build.tools import ToolError, cause_of, run
 from clusterkit.ops.build.wheels import GLIBC, Target, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import PYTHONS
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_wheel import App
 
 #: Celery series -> the libraries that it was released with. Celery's own limits admit later series too.
-_RELEASED_WITH: Final = {
-    (5, 4): ("kombu<5.5", "billiard<4.3", "amqp<5.4"),
-    (5, 5): ("kombu<5.6", "billiard<4.3", "amqp<5.4"),
-    (5, 6): ("kombu<5.7", "billiard<4.3", "amqp<5.4"),
-}
+_RELEASED_WITH: Final = frozendict(
+    {
+        (5, 4): ("kombu<5.5", "billiard<4.3", "amqp<5.4"),
+        (5, 5): ("kombu<5.6", "billiard<4.3", "amqp<5.4"),
+        (5, 6): ("kombu<5.7", "billiard<4.3", "amqp<5.4"),
+    }
+)
 _OFFLINE: Final = ("--offline", "--no-index")
 #: A line of an exported lock file: the name and the version, then markers and hashes.
 _LOCKED: Final = re.compile(r"^([\w.-]+)(?:\[.*?\])?==([^\s;]+)(.*)", re.MULTILINE)

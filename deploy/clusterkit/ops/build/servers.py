@@ -4,8 +4,6 @@ A cluster keeps its servers' versions, and so gets no security updates for them 
 upgrade in place would be irreversible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -13,18 +11,15 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 from clusterkit.ops.build import conda
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.records import servers
 from clusterkit.ops.state.records.servers import Servers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The pinned packages, relative to `resources.KIT`.
 LOCK: Final = "requirements/servers.json"

@@ -1,7 +1,5 @@
 """Run the tools that build and download packages: uv, pip and git."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Pack the wheels of the app, clusterkit's runtime and their dependencies into a release's archive."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -11,27 +9,21 @@ import zipfile
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
+lazy from collections.abc import Callable, Iterable, Mapping
 
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import dependencies, helpers, inherited, plain_folder, project
-from clusterkit.ops.build.app_wheel import build
+from clusterkit.ops.build.app_wheel import App, build
 from clusterkit.ops.build.packages import CompileError, Fetcher
-from clusterkit.ops.build.resolver import Resolver, pins
-from clusterkit.ops.build.wheels import content_digest, metadata, name_of, version_of
+from clusterkit.ops.build.resolver import Additions, Resolver, pins
+from clusterkit.ops.build.wheels import Target, content_digest, metadata, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.state.sharing import layer
 from clusterkit.ops.state.sharing.archives import APP, IDENTITY
 from clusterkit.runtime.core.config.app_setup import SETTINGS_FILE, SETTINGS_PACKAGE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.build.resolver import Additions
-    from clusterkit.ops.build.wheels import Target
 
 #: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")

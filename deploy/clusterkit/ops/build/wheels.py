@@ -1,7 +1,5 @@
 """Download wheels for the hosts' Python, which may differ from the control machine's."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -17,24 +15,20 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import urlopen
+lazy from collections.abc import Callable, Iterator, Mapping
 
 from packaging.requirements import Requirement
-from packaging.tags import compatible_tags, cpython_tags
+from packaging.tags import Tag, compatible_tags, cpython_tags
 from packaging.utils import canonicalize_name, parse_wheel_filename
+lazy from packaging.version import Version
 
 from clusterkit.ops.build import interpreter
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from packaging.tags import Tag
-    from packaging.version import Version
 
 #: The minimum glibc minor version on hosts. Debian 12 has 2.36.
 GLIBC = 36

@@ -1,7 +1,5 @@
 """The ``clusterkit alerts`` commands, which test the receivers, and list and silence alerts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -13,13 +11,16 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.config import monitoring
+lazy from clusterkit.ops.remote import alertmanager
+lazy from clusterkit.ops.state import audit, lock
+lazy from clusterkit.runtime.monitor.queues.dead_message import readable
+lazy from clusterkit.runtime.monitor.timetable import relative
 
 commands = command_group("Test the receivers of alerts, and list and silence alerts.")
 
 
 def _print_table(title: str, columns: tuple[str, ...], rows: list[list[str]]) -> None:
-    from clusterkit.runtime.monitor.queues.dead_message import readable
-
     table = new_table(title, *columns, whole=columns[:1])
     for row in rows:
         table.add_row(*(Text(readable(cell)) for cell in row))
@@ -41,9 +42,6 @@ def send_test(
     Examples:
       clusterkit alerts test --cluster lab
     """
-    from clusterkit.ops.config import monitoring
-    from clusterkit.ops.remote import alertmanager
-
     loaded = load_deployed(cluster, containers=True, connects=False)
     monitors = alertmanager.monitors(loaded)
     if nobody := monitoring.tells_nobody(loaded):
@@ -70,9 +68,6 @@ def list_alerts(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     Examples:
       clusterkit alerts list --cluster lab
     """
-    from clusterkit.ops.remote import alertmanager
-    from clusterkit.runtime.monitor.timetable import relative
-
     loaded = load_deployed(cluster, containers=True, connects=False)
     listing = alertmanager.listing(alertmanager.answering(alertmanager.monitors(loaded)))
     if as_json:
@@ -120,9 +115,6 @@ def silence(
       clusterkit alerts silence ClusterkitBacklogGrows --cluster lab --for 1d --reason 'import'
       clusterkit alerts silence --cluster lab --end 8f6c0d52-5c1e-4b7a-9d3f-2a41e07b6c19
     """
-    from clusterkit.ops.remote import alertmanager
-    from clusterkit.ops.state import audit, lock
-
     if bool(reason) == bool(end) or (alert and end):
         raise BadInputError("give either --reason for a new silence, or only --end ID")
     loaded = load_deployed(cluster, containers=True, connects=False)

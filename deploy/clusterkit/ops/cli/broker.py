@@ -1,9 +1,7 @@
 """The ``clusterkit broker`` commands, which restart, upgrade and remove RabbitMQ nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,9 +9,8 @@ from clusterkit.ops.cli.console import print_line, print_result, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.broker import brokers
 
 commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 
@@ -42,8 +39,6 @@ def restart(
       clusterkit broker restart --cluster lab
       clusterkit broker restart --cluster lab --host h2
     """
-    from clusterkit.ops.operations.broker import brokers
-
     loaded = _load(cluster, "restart")
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
     print_result(loaded, done, brokers.show, as_json=as_json)
@@ -73,8 +68,6 @@ def upgrade(
       clusterkit broker upgrade --cluster lab
       clusterkit broker upgrade --cluster lab --bundle .cluster/bundles/trixie.tar
     """
-    from clusterkit.ops.operations.broker import brokers
-
     loaded = _load(cluster, "upgrade")
     done = brokers.upgrade(loaded, bundle, stderr, gate_timeout=timeout)
     print_result(loaded, done, brokers.show, as_json=as_json)
@@ -94,8 +87,6 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
       clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
       clusterkit broker remove h3 --cluster lab && clusterkit up --cluster lab   # replaces it
     """
-    from clusterkit.ops.operations.broker import brokers
-
     loaded = _load(cluster, "remove")
     brokers.remove(loaded, host, stderr)
     place = f"the group brokers in {loaded.directory / 'hosts.yml'}"

@@ -1,7 +1,5 @@
 """The command `check`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer
@@ -15,8 +13,13 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.util.plurals import counted
+lazy from clusterkit.ops.inventory import loader
+lazy from clusterkit.ops.operations.deploy import check as checking
+lazy from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE
 
-_STYLES: Final = {"error": "bold red", "warning": "bold yellow", "info": "bold", "accepted": "bold dim"}
+_STYLES: Final = frozendict(
+    {"error": "bold red", "warning": "bold yellow", "info": "bold", "accepted": "bold dim"}
+)
 
 
 def check(
@@ -41,15 +44,11 @@ def check(
       clusterkit check --cluster production --static --strict   # in CI
       clusterkit check --json | jq -r '.findings[].id'
     """
-    from clusterkit.ops.inventory import loader
-    from clusterkit.ops.operations.deploy import check
-    from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE
-
     project_root.check_owns(options.ROOT, cluster)
     loaded = loader.load(cluster, options.ROOT)  # `options.load` would read the hosts' state
     options.loaded[:] = [loaded]
     print_warnings(*loaded.warnings)
-    done = check.check(loaded, stderr, static=static)
+    done = checking.check(loaded, stderr, static=static)
     report = done.report
     warnings = [finding for finding in report.open if finding.severity == "warning"]
     if as_json:

@@ -1,10 +1,8 @@
 """The ``clusterkit compose`` commands, which run a cluster in Docker Compose."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -21,9 +19,12 @@ from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.compose import compose, plan
+lazy from clusterkit.ops.compose import export as exporting
+lazy from clusterkit.ops.inventory import loader
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state import identity
 
 DEFAULT_CLUSTER = "compose"
 
@@ -58,9 +59,6 @@ def up(
       clusterkit compose up --variant gevent
       clusterkit compose up --debian forky
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.compose import compose, plan
-
     loaded = _load(cluster)
     if brokers not in plan.BROKER_COUNTS:
         raise BadInputError(f"unsupported number of brokers: {brokers}", next_step="use 1 or 3")
@@ -113,10 +111,8 @@ def export(
       clusterkit compose export cluster
       clusterkit compose export /tmp/cluster --arch aarch64
     """
-    from clusterkit.ops.compose import export
-
     loaded = _load(cluster)
-    done = export.export(loaded, directory, stderr, debian=debian, machine=arch, force=force)
+    done = exporting.export(loaded, directory, stderr, debian=debian, machine=arch, force=force)
     if as_json:
         print_json({"cluster": loaded.name, "directory": str(directory.resolve()), **vars(done)})
         return
@@ -126,7 +122,7 @@ def export(
         "exported": f"release {done.release} to {directory}",
         "services": ", ".join(done.services),
         "edited": ", ".join(f"{name} (kept)" for name in done.kept),
-        "flower": f"http://127.0.0.1:{loaded.ports.flower}; login in {directory / export.FLOWER_LOGIN}",
+        "flower": f"http://127.0.0.1:{loaded.ports.flower}; login in {directory / exporting.FLOWER_LOGIN}",
         "secrets": f"{directory / 'secrets'}; Git ignores it",
         "next": f"{include if loaded.compose_networks else f'{start}, or {include}'}: docs/howto/compose.md",
     }
@@ -153,8 +149,6 @@ def down(
       clusterkit compose down
       clusterkit compose down --volumes
     """
-    from clusterkit.ops.compose import compose
-
     loaded = _load(cluster)
     compose.down(loaded, stderr, volumes=volumes)
     data = "its data is deleted" if volumes else "its data is kept. To start it: clusterkit compose up"
@@ -162,9 +156,6 @@ def down(
 
 
 def _load(name: str) -> Cluster:
-    from clusterkit.ops.inventory import loader
-    from clusterkit.ops.state import identity
-
     clusters = ROOT / "deploy" / "clusters"
     if name == DEFAULT_CLUSTER and clusters.is_dir() and not (clusters / name).exists():
         copy = shlex.join(["cp", "-r", str(resources.KIT / "deploy" / "clusters" / name), str(clusters)])

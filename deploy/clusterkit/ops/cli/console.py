@@ -1,13 +1,13 @@
 """Terminal output and confirmation prompts shared by the commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 from contextlib import contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import typer
 from rich.console import Console
@@ -15,12 +15,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 class _PipeSafeConsole(Console):

@@ -1,7 +1,5 @@
 """The commands that run the app's code: ``clusterkit dev``, ``run`` and ``exec``."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -10,6 +8,9 @@ from clusterkit.ops.cli.console import live_stdout, stderr
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.dev import session
+lazy from clusterkit.ops.dev.producer import run as run_producer
+lazy from clusterkit.ops.operations.execute import execute as run_on_host
 
 Source = Annotated[str, typer.Option("--app-source", help="Folder to run. Default: `app_source`.")]
 Command = Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")]
@@ -30,8 +31,6 @@ def dev(
       clusterkit dev --allow-missing              # the first time after you change celery_app
       clusterkit dev --app-source ../mycompany    # if the inventory names a wheel or a git URL
     """
-    from clusterkit.ops.dev import session
-
     session.run(load(cluster, containers=True), source, live_stdout, stderr, allow_missing=allow_missing)
 
 
@@ -50,9 +49,9 @@ def run(
       clusterkit run -- python manage.py runserver
       clusterkit run --producer shop -- flask --app shop run
     """
-    from clusterkit.ops.dev.producer import run
-
-    run(load_deployed(cluster, connects=False), producer, command, lambda line: typer.echo(line, err=True))
+    run_producer(
+        load_deployed(cluster, connects=False), producer, command, lambda line: typer.echo(line, err=True)
+    )
 
 
 def execute(
@@ -71,6 +70,4 @@ def execute(
       clusterkit exec --cluster lab -- python manage.py shell
       clusterkit exec --cluster lab --host h2 --node io -- python - <backfill.py
     """
-    from clusterkit.ops.operations.execute import execute
-
-    execute(load_deployed(cluster, connects=False), command, node, host)
+    run_on_host(load_deployed(cluster, connects=False), command, node, host)

@@ -1,7 +1,5 @@
 """The commands that take a host out of service and back: ``drain``, ``undrain``, ``stop`` and ``start``."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -10,6 +8,9 @@ from clusterkit.ops.cli.console import print_json, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.operations.scaling import drain as draining
+lazy from clusterkit.ops.operations.scaling import maintenance
 
 Host = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 TaskTimeout = Annotated[
@@ -38,8 +39,6 @@ def drain(
       clusterkit host drain h4 --cluster lab --reason 'new disk'
       clusterkit host drain h4 --cluster lab --timeout 600   # then lists unfinished tasks
     """
-    from clusterkit.ops.operations.scaling import drain as draining
-
     loaded = load_deployed(cluster)
     done = draining.drain(loaded, host, draining.DrainOptions(reason, timeout, force), stderr)
     print_result(loaded, done, draining.show, as_json=as_json)
@@ -55,9 +54,6 @@ def undrain(host: Host, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = 
     Examples:
       clusterkit host undrain h4 --cluster lab
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.operations.scaling import drain as draining
-
     loaded = load_deployed(cluster)
     done = draining.undrain(loaded, host, stderr)
     if as_json:
@@ -85,8 +81,6 @@ def stop(
     Examples:
       clusterkit host stop h1 --cluster lab
     """
-    from clusterkit.ops.operations.scaling import maintenance
-
     loaded = load_deployed(cluster)
     done = maintenance.stop(loaded, host, stderr, timeout=timeout, force=force)
     print_result(loaded, done, maintenance.show_stopped, as_json=as_json)
@@ -103,8 +97,6 @@ def start(host: Host, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = Fa
     Examples:
       clusterkit host start h1 --cluster lab
     """
-    from clusterkit.ops.operations.scaling import maintenance
-
     loaded = load_deployed(cluster)
     done = maintenance.start(loaded, host, stderr)
     print_result(loaded, done, maintenance.show_started, as_json=as_json)

@@ -1,7 +1,5 @@
 """The hidden command ``clusterkit fixture``, which the pytest plugin runs."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys
@@ -13,6 +11,8 @@ from clusterkit.ops.cli.console import stderr
 from clusterkit.ops.cli.options import ROOT, OwnClusterName
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.fixtures import containers, local
+lazy from clusterkit.ops.inventory import loader
 
 
 def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None:
@@ -22,9 +22,6 @@ def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None
     command replies with a line of JSON that describes the cluster or the images. A temporary cluster then
     runs until the plugin writes another line or closes standard input.
     """
-    from clusterkit.ops.fixtures import containers, local
-    from clusterkit.ops.inventory import loader
-
     request = json.loads(sys.stdin.readline())
     if request["version"] != __version__:
         raise BadInputError(

@@ -1,7 +1,5 @@
 """The headings under which `--help` lists commands."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 from typer.core import TyperGroup

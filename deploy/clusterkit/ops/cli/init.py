@@ -1,7 +1,5 @@
 """The command ``clusterkit init``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path
@@ -14,6 +12,8 @@ from clusterkit.ops.cli.console import print_json, print_line, print_warnings
 from clusterkit.ops.cli.options import Json  # noqa: TC001 - typer reads the annotation
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory.project_root import CLUSTERS
+lazy from clusterkit.ops.init import scaffold
+lazy from clusterkit.ops.init.sources import Named
 
 
 def init(
@@ -68,9 +68,6 @@ def init(
       clusterkit init --github
       clusterkit init --existing-servers production
     """
-    from clusterkit.ops.init import scaffold
-    from clusterkit.ops.init.sources import Named
-
     root = directory.resolve()
     chosen = Named(
         *([path.parent.resolve() / path.name for path in each or ()] for each in (named, production))

@@ -1,7 +1,5 @@
 """The commands ``clusterkit flower`` and ``clusterkit login rotate``: Flower's address and its logins."""
 
-from __future__ import annotations
-
 import socket
 import webbrowser
 from typing import Annotated
@@ -12,6 +10,11 @@ from clusterkit.ops.cli.console import print_json, print_line, print_warnings, s
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.config import addresses, servers, urls
+lazy from clusterkit.ops.operations.access import logins as login_access
+lazy from clusterkit.ops.remote import page_proxy, reachability
+lazy from clusterkit.ops.state.credentials import keystore, secrets
+lazy from clusterkit.ops.state.records import logins
 
 commands = command_group("Manage the passwords of Flower's logins.")
 
@@ -31,11 +34,6 @@ def flower(
       clusterkit flower
       clusterkit flower --open --passwords
     """
-    from clusterkit.ops.config import addresses, servers, urls
-    from clusterkit.ops.remote import page_proxy, reachability
-    from clusterkit.ops.state.credentials import keystore, secrets
-    from clusterkit.ops.state.records import logins
-
     loaded = load_deployed(cluster, containers=True, connects=False)
     passwords = secrets.saved_flower_passwords(loaded) if show_passwords else {}
     roles, pending = logins.roles(loaded), logins.pending(loaded)
@@ -83,10 +81,8 @@ def rotate(
     Examples:
       clusterkit login rotate ann --cluster lab
     """
-    from clusterkit.ops.operations.access import logins
-
     loaded = load_deployed(cluster, containers=True, connects=False)
-    if logins.rotate(loaded, name, stderr):
+    if login_access.rotate(loaded, name, stderr):
         print_line(f"replaced the password of {name}; to see it: {loaded.command('flower', '--passwords')}")
     else:
         print_line(

@@ -1,10 +1,8 @@
 """The tree of the core's commands, and the commands that have no module of their own."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -61,13 +59,27 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime.errors import (
-    BadInputError,
-)
-
-if TYPE_CHECKING:
-    from clusterkit.ops.health.status import Status
-    from clusterkit.ops.inventory.model import Cluster
+from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.build import bundle as bundles
+lazy from clusterkit.ops.cli import submit as submitting
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.compose import compose as compose_project
+lazy from clusterkit.ops.compose.compose import read_logs
+lazy from clusterkit.ops.config import host_requirements, monitoring
+lazy from clusterkit.ops.health import certificates, checks, problems
+lazy from clusterkit.ops.health.status import Status
+lazy from clusterkit.ops.inventory.loader import POOL_FILE
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.access import rotate
+lazy from clusterkit.ops.operations.deploy import contents, prepare
+lazy from clusterkit.ops.operations.deploy import down as teardown
+lazy from clusterkit.ops.operations.deploy import restart as restarting
+lazy from clusterkit.ops.operations.deploy import up as deployment
+lazy from clusterkit.ops.operations.release import summary
+lazy from clusterkit.ops.remote import logs as logfiles
+lazy from clusterkit.ops.remote import timings
+lazy from clusterkit.ops.state.credentials import keystore
+lazy from clusterkit.ops.state.records import drain_marks
 
 EXIT_CODES = """
 Exit codes: 0 success; 2 usage error; 3 invalid inventory; 4 preflight failed (nothing was changed);
@@ -140,9 +152,6 @@ def preflight(
     Examples:
       clusterkit cluster preflight --cluster lab
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.operations.deploy import prepare
-
     loaded = load_changed(cluster, change_server, yes=True)
     hosts, servers = prepare.preflight(loaded, stderr)
     if as_json:
@@ -199,16 +208,8 @@ def up(
       clusterkit up --cluster lab --bundle .cluster/bundles/trixie.tar   # made by clusterkit bundle
       clusterkit up --cluster lab --times
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.config import monitoring
-    from clusterkit.ops.inventory.loader import POOL_FILE
-    from clusterkit.ops.operations.deploy import up
-    from clusterkit.ops.operations.release import summary
-    from clusterkit.ops.remote import timings
-    from clusterkit.ops.state.records import drain_marks
-
     loaded = load_changed(cluster, change_server, yes=yes, pool=pool or "")
-    options = up.Options(
+    options = deployment.Options(
         bundle=bundle,
         full=full,
         unpin=unpin,
@@ -219,7 +220,7 @@ def up(
         allow_stopped=allow_stopped,
         verbose=verbose,
     )
-    done = up.up(loaded, stderr, options)
+    done = deployment.up(loaded, stderr, options)
     if pool:
         (loaded.state_dir / POOL_FILE).write_text(pool, encoding="utf-8")
     else:
@@ -265,14 +266,10 @@ def show_status(
       clusterkit status --probe --timeout 120   # allow for a backlog
       clusterkit status --json | jq '.nodes[] | {name, pool, running}'
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.health import checks
 
     def status_of(loaded: Cluster) -> Status:
         if loaded.service_backend == "compose":
-            from clusterkit.ops.compose import compose
-
-            return compose.status_of(loaded, deadline=timeout, report=stderr.print)
+            return compose_project.status_of(loaded, deadline=timeout, report=stderr.print)
         found = checks.status_of(loaded, deadline=timeout, report=stderr.print)
         return found if as_json else replace(found, urls=views.page_links(loaded))
 
@@ -293,10 +290,6 @@ cluster_commands.command()(metrics.metrics)
 
 
 def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.health import checks, problems
-    from clusterkit.ops.state.records import drain_marks
-
     loaded = load_deployed(cluster, containers=True)
     probes = checks.check(loaded, deadline)
     if as_json:
@@ -343,15 +336,11 @@ def logs(
       clusterkit logs --service worker-cpu --follow
       clusterkit logs --task 849ee2fc-1a95-4140-8d6a-596abcd32a19
     """
-    from clusterkit.ops.remote import logs as logfiles
-
     if task and follow:
         raise BadInputError("--follow cannot be combined with --task", next_step="remove one of them")
     loaded = load_deployed(cluster, containers=True, connects=False)
     fetch: logfiles.Fetch | None = None
     if loaded.service_backend == "compose":
-        from clusterkit.ops.compose.compose import read_logs
-
         fetch = read_logs
     if loaded.exported and not service:
         print_warnings(f"the logs of {', '.join(loaded.exported)} are not included: see your orchestrator's")
@@ -383,9 +372,7 @@ def restart(
       clusterkit cluster restart
       clusterkit cluster restart worker-cpu flower
     """
-    from clusterkit.ops.operations.deploy import restart
-
-    names = restart.restart(load_deployed(cluster), services or [], stderr, timeout)
+    names = restarting.restart(load_deployed(cluster), services or [], stderr, timeout)
     if as_json:
         print_json({"restarted": names})
         return
@@ -440,8 +427,6 @@ def renew(
       clusterkit tls renew --cluster lab --finish
       clusterkit tls renew --cluster lab --due   # for a timer
     """
-    from clusterkit.ops.health import certificates
-
     if if_due and new_ca:
         raise BadInputError(
             "--due cannot be combined with --new-ca",
@@ -459,8 +444,6 @@ def renew(
             return
         new_ca = due.ca
     # Imported late, so that a timer with nothing to renew does not load Celery and Ansible.
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.operations.access import rotate
 
     only = due.hosts if due else ()
     certs = rotate.rotate(loaded, stderr, ca=new_ca, only=only, finish=finish, revoke=revoke)
@@ -484,10 +467,8 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit cluster down
     """
-    from clusterkit.ops.operations.deploy import down
-
     loaded = load_deployed(cluster, connects=False)
-    down.down(loaded, stderr)
+    teardown.down(loaded, stderr)
     print_line(
         f"cluster {loaded.name} is down; its data is kept in {loaded.home}."
         f" To start it: {loaded.command('up')}"
@@ -515,9 +496,6 @@ def destroy(
       clusterkit cluster destroy
       clusterkit cluster destroy --yes
     """
-    from clusterkit.ops.operations.deploy import contents, down
-    from clusterkit.ops.state.credentials import keystore
-
     loaded = load(cluster)
     if lines := contents.describe(loaded, keep_servers=keep_servers):
         listing = "\n  ".join([f"destroying cluster {loaded.name} deletes:", *lines])
@@ -530,7 +508,7 @@ def destroy(
         question = f"Remove cluster {loaded.name!r} with all its data?"
         confirm(question, refusal, "nothing was removed")
     had_vault = keystore.belongs_in_git(loaded) and keystore.path_of(loaded).exists()
-    down.destroy(loaded, stderr, keep_servers=keep_servers)
+    teardown.destroy(loaded, stderr, keep_servers=keep_servers)
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
         print_line(f"commit the deletion of {keystore.path_of(loaded)}")
@@ -551,9 +529,6 @@ def bundle(
       clusterkit bundle --debian bookworm --cluster lab
       clusterkit up --cluster lab --bundle .cluster/bundles/bookworm.tar
     """
-    from clusterkit.ops.build import bundle as bundles
-    from clusterkit.ops.config import host_requirements
-
     loaded = load(cluster)
     with single_phase(f"bundle for Debian {debian}", "Packages") as doing:
         made = bundles.build(ROOT, debian, host_requirements.alternatives(loaded), doing)
@@ -591,11 +566,9 @@ def submit(
       clusterkit submit tasks.hello.add '[1, 2]'
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
-    from clusterkit.ops.cli.submit import has_vault, run  # its `parse` has the same options
-
-    if has_vault(cluster):
+    if submitting.has_vault(cluster):
         load_deployed(cluster)
-    run(
+    submitting.run(  # its `parse` has the same options
         cluster,
         task=task,
         args=args,

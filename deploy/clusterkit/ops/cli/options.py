@@ -1,13 +1,13 @@
 """Options and cluster loading shared by the commands."""
 
-from __future__ import annotations
-
 import platform
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from collections.abc import Callable
 
 import typer
+lazy from typer.core import TyperGroup
 
 from clusterkit.ops.cli.console import confirm_steps, print_warnings
 from clusterkit.ops.cli.headings import SHORT
@@ -17,13 +17,13 @@ from clusterkit.runtime.errors import (
     BadInputError,
     NoClusterError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from typer.core import TyperGroup
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory import loader
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote import reachability
+lazy from clusterkit.ops.state import identity
+lazy from clusterkit.ops.state.credentials import keystore
+lazy from clusterkit.ops.state.records import configurations, drain_marks, source_hosts
+lazy from clusterkit.ops.state.sharing import shared
 
 #: The project root, which holds the inventories and the clusters' state.
 ROOT = project_root.find()
@@ -47,8 +47,6 @@ _GROUPS_WITH_CLUSTER = (
 
 
 def _complete(incomplete: str) -> list[str]:
-    from clusterkit.ops.inventory import loader
-
     return [name for name in loader.clusters(ROOT) if name.startswith(incomplete)]
 
 
@@ -112,7 +110,6 @@ def load_changed(name: str, accepted: list[str] | None, *, yes: bool, pool: str 
 
     Of the servers, only the ``accepted`` ones may change. Other losses need ``yes`` or a confirmation.
     """
-    from clusterkit.ops.state.records import source_hosts
 
     def follow(cluster: Cluster) -> None:
         if changes := source_hosts.follow(cluster, accepted or ()):
@@ -123,8 +120,6 @@ def load_changed(name: str, accepted: list[str] | None, *, yes: bool, pool: str 
 
 
 def _warn_of_source(cluster: Cluster, *, always: bool = False) -> None:
-    from clusterkit.ops.state.records import source_hosts
-
     print_warnings(*source_hosts.check(cluster, always=always))
 
 
@@ -144,13 +139,6 @@ def load(
     ``compare`` is called for a cluster that has `hosts_from`, once the deployed hosts are known.
     `loader.load` describes ``pool``.
     """
-    from clusterkit.ops.inventory import loader
-    from clusterkit.ops.remote import reachability
-    from clusterkit.ops.state import identity
-    from clusterkit.ops.state.credentials import keystore
-    from clusterkit.ops.state.records import drain_marks
-    from clusterkit.ops.state.sharing import shared
-
     project_root.check_owns(ROOT, name)
     cluster = loader.load(name, ROOT, pool=pool)
     loaded[:] = [cluster]
@@ -210,10 +198,6 @@ def load_deployed(
     ``ask_source`` reads the inventory in `hosts_from`, to warn if it fails or lacks deployed hosts.
     ``pinned`` gives the nodes the pools and limits that a rollback has restored.
     """
-    from clusterkit.ops.remote import reachability
-    from clusterkit.ops.state.credentials import keystore
-    from clusterkit.ops.state.records import configurations
-
     cluster = load(name, containers=containers, compare=partial(_warn_of_source, always=ask_source))
     if not keystore.has_secrets(cluster):
         there = (

@@ -1,7 +1,5 @@
 """The ``clusterkit producer`` commands, which manage the credentials of programs that send tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +9,9 @@ from clusterkit.ops.cli.console import print_export, print_json, print_rotation,
 from clusterkit.ops.cli.options import ClusterName, Finish, Json, Revoke, command_group, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.operations.access import producers
+lazy from clusterkit.ops.operations.access.rotate import passwords
 
 commands = command_group("Manage credentials of programs that submit tasks.")
 
@@ -27,8 +28,6 @@ def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False
     Examples:
       clusterkit producer list --cluster lab
     """
-    from clusterkit.ops.cli import views
-
     loaded = load(cluster, containers=True)
     if as_json:
         print_json([producer.model_dump() for producer in loaded.all_producers])
@@ -51,8 +50,6 @@ def export(
     Examples:
       clusterkit producer export web /tmp/web --cluster lab
     """
-    from clusterkit.ops.operations.access import producers
-
     loaded = load_deployed(cluster, containers=True)
     written = producers.export(loaded, name, out)
     if not loaded.firewall:
@@ -85,9 +82,6 @@ def rotate(
       clusterkit producer rotate web --cluster lab --finish
       clusterkit producer rotate web --cluster lab --revoke   # after a leak
     """
-    from clusterkit.ops.operations.access import producers
-    from clusterkit.ops.operations.access.rotate import passwords
-
     loaded = load_deployed(cluster)
     passwords(loaded, [producers.find(loaded, name).user], stderr, finish=finish, revoke=revoke)
     second_step = "" if finish or revoke else loaded.command("producer rotate", name, "--finish")

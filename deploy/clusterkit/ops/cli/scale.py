@@ -1,7 +1,5 @@
 """Capacity commands: ``clusterkit worker scale`` and ``tune``; ``host discover``."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -13,6 +11,10 @@ from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.health import discover as discovery
+lazy from clusterkit.ops.operations.scaling import scale as scaling
+lazy from clusterkit.ops.operations.scaling import tune as tuning
+lazy from clusterkit.ops.remote import session
 
 
 @locking
@@ -35,8 +37,6 @@ def scale(
       clusterkit worker scale cpu 8
       clusterkit worker scale cpu 1 --cluster lab --timeout 3600
     """
-    from clusterkit.ops.operations.scaling import scale as scaling
-
     loaded = load_deployed(cluster)
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)
     print_result(loaded, done, scaling.show, as_json=as_json)
@@ -63,8 +63,6 @@ def discover(
       clusterkit host discover --cluster lab
       clusterkit host discover --seconds 60 --json | jq '.hosts[] | {name, unused}'
     """
-    from clusterkit.ops.health import discover as discovery
-
     loaded = load(cluster)
     discovered = discovery.discover(loaded, seconds)
     print_result(loaded, discovered, discovery.show, as_json=as_json)
@@ -93,13 +91,10 @@ def tune(
       clusterkit worker tune --task tasks.compute.monte_carlo_pi --args '[200000]'
       clusterkit worker tune --apply && clusterkit up
     """
-    from clusterkit.ops.operations.scaling import tune as tuning
-    from clusterkit.ops.remote.session import operator_app
-
     loaded = load_deployed(cluster)
     if arguments != "[]" and not task:
         raise BadInputError("--args needs --task", next_step="name the task with --task, or omit --args")
-    app = operator_app(loaded)
+    app = session.operator_app(loaded)
     sample = tuning.Sample.of(app, task, arguments, number) if task else None
     if not as_json:
         stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)

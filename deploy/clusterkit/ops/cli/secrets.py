@@ -1,10 +1,10 @@
 """The command ``clusterkit secrets list``, which lists the app's secrets without their values."""
 
-from __future__ import annotations
-
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.state.credentials import variable_changes
 
 commands = command_group("List the app's secrets, without their values.")
 
@@ -19,9 +19,6 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     Examples:
       clusterkit secrets list --cluster lab
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.state.credentials import variable_changes
-
     loaded = load(cluster, containers=True)
     secrets = variable_changes.secrets_of(loaded)
     if as_json:

@@ -4,8 +4,6 @@ Scripts call this command in loops. Importing typer, pydantic and the other comm
 time, so `entry.start` first tries `parse`. Typer still prints the help and all usage errors.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os
@@ -17,6 +15,8 @@ from typing import Any, NoReturn
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.common.progress import task_bar
+lazy from clusterkit.runtime import script
 
 
 def has_vault(cluster: str) -> bool:
@@ -47,7 +47,6 @@ def parse(words: list[str]) -> dict[str, Any] | None:
 
 def run(cluster: str, *, wait: bool, **options: Any) -> NoReturn:
     """Call `script.submit` with these options, print its output, and exit."""
-    from clusterkit.runtime import script
 
     def resume(task_id: str) -> str:
         state = f"clusterkit task show {task_id} --cluster {quote(cluster)} shows the task's state"
@@ -56,8 +55,6 @@ def run(cluster: str, *, wait: bool, **options: Any) -> NoReturn:
     def send() -> None:
         with contextlib.ExitStack() as stack:
             if wait:
-                from clusterkit.ops.common.progress import task_bar
-
                 options["on_progress"] = stack.enter_context(task_bar())
             output = script.submit(cluster, wait=wait, resume=resume, **options)
         sys.stdout.write(f"{output}\n")

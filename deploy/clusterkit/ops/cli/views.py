@@ -1,51 +1,45 @@
 """Terminal output for cluster status, hosts, releases, probes and certificates."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections import Counter
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator
 
 from rich.markup import escape
 from rich.text import Text
+lazy from rich.console import Console
+lazy from rich.table import Table
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
-from clusterkit.ops.health.models import RETIRING
-from clusterkit.ops.health.preflight.report import Verdict
+from clusterkit.ops.health.models import RETIRING, NodeStatus
+from clusterkit.ops.health.preflight.report import Report, Verdict
 from clusterkit.ops.operations.release.order import named
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rich.console import Console
-    from rich.table import Table
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.health.models import NodeStatus
-    from clusterkit.ops.health.preflight.report import Report
-    from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.health.status import Status
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.deploy.up import Deployed
-    from clusterkit.ops.operations.release.listing import KnownRelease
-    from clusterkit.ops.state.credentials.variable_changes import Secret
-    from clusterkit.ops.state.records.drain_marks import DrainMark
-    from clusterkit.runtime.monitor.catalogue import Finding
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.health.probes import Probes
+lazy from clusterkit.ops.health.status import Status
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy.up import Deployed
+lazy from clusterkit.ops.operations.release.listing import KnownRelease
+lazy from clusterkit.ops.state.credentials.variable_changes import Secret
+lazy from clusterkit.ops.state.records.drain_marks import DrainMark
+lazy from clusterkit.runtime.monitor.catalogue import Finding
 
 _UNKNOWN: Final = "unknown"
 #: A task of the example app, suggested after a deployment.
 _SAMPLE: Final = "tasks.hello.add"
 #: Rich style for each severity of a finding. Problems come last, where they stay on the screen.
-_STYLES: Final = {"danger": "red", "warning": "yellow", "note": "bold", "remark": "yellow", "problem": "red"}
-_VERDICTS: Final = {Verdict.HOLDS: "green", Verdict.REFUSED: "red"}
+_STYLES: Final = frozendict(
+    {"danger": "red", "warning": "yellow", "note": "bold", "remark": "yellow", "problem": "red"}
+)
+_VERDICTS: Final = frozendict({Verdict.HOLDS: "green", Verdict.REFUSED: "red"})
 
 
 def show(status: Status, console: Console) -> None:

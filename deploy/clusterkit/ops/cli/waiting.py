@@ -1,16 +1,15 @@
 """The `--wait` option of the commands that take the cluster's lock."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from collections.abc import Callable
 
 import typer
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from clusterkit.ops.state import lock
+lazy from clusterkit.ops.state.sharing import shared
 
 _Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is changing the cluster.")]
 
@@ -24,9 +23,6 @@ def locking(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*arguments: Any, wait: bool = False, **options: Any) -> None:
-        from clusterkit.ops.state import lock
-        from clusterkit.ops.state.sharing import shared
-
         with lock.waiting(enabled=wait):
             while True:
                 with contextlib.suppress(shared.OutdatedError):

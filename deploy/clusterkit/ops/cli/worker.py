@@ -1,7 +1,5 @@
 """The ``clusterkit worker`` commands, which size worker nodes and set up external ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +10,8 @@ from clusterkit.ops.cli.console import print_export, print_rotation, stderr
 from clusterkit.ops.cli.options import ClusterName, Finish, Json, Revoke, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.operations.access import external
+lazy from clusterkit.ops.operations.access.rotate import passwords
 
 commands = command_group("Scale and tune worker nodes, and export external ones.")
 commands.command()(scale.scale)
@@ -35,8 +35,6 @@ def export(
     Examples:
       clusterkit worker export web /tmp/web --cluster lab
     """
-    from clusterkit.ops.operations.access import external
-
     loaded = load_deployed(cluster)
     written = external.export(loaded, node, out)
     note, up = "", loaded.command("up")
@@ -62,9 +60,6 @@ def rotate(
       clusterkit worker rotate web --cluster lab --finish
       clusterkit worker rotate web --cluster lab --revoke   # after a leak
     """
-    from clusterkit.ops.operations.access import external
-    from clusterkit.ops.operations.access.rotate import passwords
-
     loaded = load_deployed(cluster)
     passwords(loaded, external.accounts(loaded, node), stderr, finish=finish, revoke=revoke)
     second_step = "" if finish or revoke else loaded.command("worker rotate", node, "--finish")

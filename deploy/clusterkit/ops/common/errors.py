@@ -1,15 +1,9 @@
 """Errors raised by the `clusterkit` command, each with its own exit code."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
 
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.runtime.remedies import Remedy
+lazy from clusterkit.runtime.remedies import Remedy
 
 
 class _ProblemsError(ClusterkitError):

@@ -1,7 +1,5 @@
 """Explain an SSH host key error, and how to accept the host."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Final

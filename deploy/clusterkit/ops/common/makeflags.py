@@ -1,14 +1,14 @@
 """Parse the variables on make's command line."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 
 from clusterkit.runtime.errors import BadInputError
 
 #: The values of a variable that stands for a flag.
-BOOLEANS: Final = {"1": True, "yes": True, "true": True, "": False, "0": False, "no": False, "false": False}
+BOOLEANS: Final = frozendict(
+    {"1": True, "yes": True, "true": True, "": False, "0": False, "no": False, "false": False}
+)
 
 
 def command_line_variables(flags: str) -> dict[str, str]:

@@ -1,7 +1,5 @@
 """Shorten the output of a failed command for an error message."""
 
-from __future__ import annotations
-
 
 def end_of(text: str, count: int) -> list[str]:
     """Return the last ``count`` lines of ``text``, or more if that would cut a Python traceback."""

@@ -5,28 +5,22 @@ Commands that run playbooks are brief: they show only the phases that change som
 A background thread redraws the table or reports slow steps, so shared state is guarded by a lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING, Literal, Self
+from typing import IO, Literal, Self
+lazy from collections.abc import Callable, Iterator, Sequence
+lazy from types import TracebackType
 
 from rich import progress as bars
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.live import Live
 from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
 from clusterkit.ops.common.waits import Waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from types import TracebackType
-
-    from rich.console import RenderableType
 
 REFRESHES_PER_SECOND = 8
 #: Seconds between checks for slow steps.
@@ -35,7 +29,7 @@ _POLL_INTERVAL = 1.0
 _SLOW_PHASE, _SLOW_STEP = 3.0, 30.0
 
 #: "verbose" prints each step even on a terminal.
-Detail = Literal["brief", "normal", "verbose"]
+type Detail = Literal["brief", "normal", "verbose"]
 
 
 @dataclass

@@ -1,7 +1,5 @@
 """Locate files that ship with clusterkit, such as playbooks, in its git checkout or installed package."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import threading

@@ -1,13 +1,8 @@
 """Signal handling for commands that must clean up before they exit."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+lazy from collections.abc import Iterator
 
 
 @contextlib.contextmanager

@@ -1,7 +1,5 @@
 """Name the cause of an error of SSH or sudo."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

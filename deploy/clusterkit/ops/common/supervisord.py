@@ -5,8 +5,6 @@ did. Here it pauses after a read, so that the next lines collect in the pipe. A 
 lose them in a crash, and a service that wrote to its file itself would prevent the file's rotation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,16 +1,12 @@
 """The table style of the `clusterkit` command."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from rich.measure import measure_renderables
 from rich.table import Table
-
-if TYPE_CHECKING:
-    from rich.console import Console, ConsoleOptions, RenderResult
+lazy from rich.console import Console, ConsoleOptions, RenderResult
 
 #: The spaces between two columns.
 _GAP: Final = 2

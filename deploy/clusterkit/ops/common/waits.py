@@ -3,8 +3,6 @@
 This module is not thread-safe. It never reads the clock: callers pass the current time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Start, stop and inspect the Compose project."""
 
-from __future__ import annotations
-
 import datetime as dt
 import functools
 import json
@@ -9,9 +7,11 @@ import os
 import subprocess
 from dataclasses import dataclass, replace
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+lazy from collections.abc import Callable
 
 import httpx
+lazy from rich.console import Console
 
 from clusterkit.ops.build import images, release
 from clusterkit.ops.common.errors import DeployError, PreflightError
@@ -35,19 +35,15 @@ from clusterkit.ops.state.records import logins, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
+lazy from clusterkit.ops.build.images import ComposeRelease
+lazy from clusterkit.ops.compose.plan import Project
+lazy from clusterkit.ops.health.status import Status
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rich.console import Console
-
-    from clusterkit.ops.build.images import ComposeRelease
-    from clusterkit.ops.compose.plan import Project
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.health.status import Status
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"
 #: Timeout in seconds for started containers to become healthy. On two cores they take 10 to 30 s.

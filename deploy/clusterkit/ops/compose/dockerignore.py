@@ -1,9 +1,8 @@
 """Keep an export's passwords out of the images that the user builds from the folders around it."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection
+lazy from pathlib import Path
 
 from clusterkit.ops.build import project
 from clusterkit.ops.common import durable
@@ -11,10 +10,6 @@ from clusterkit.ops.inventory.loader import SECRETS_FILE
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
 
 
 def exclude(secrets: Path, projects: Collection[Path]) -> list[Path]:

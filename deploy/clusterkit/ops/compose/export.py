@@ -1,11 +1,11 @@
 """Export a cluster as a Compose project that runs without clusterkit."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from rich.console import Console
 
 from clusterkit.ops.build import images, release
 from clusterkit.ops.build.project import EXPORT_RECORD
@@ -22,15 +22,11 @@ from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.build.images import ComposeRelease
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.secrets import Secrets
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.build.images import ComposeRelease
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 _BUILD, _IMPORT, _FILES = "App release", "Import", "Files"
 #: The file with Flower's logins, one `user:password` per line, and the folder with each producer's files.

@@ -1,7 +1,5 @@
 """Write a Compose project to a folder. `clusterkit compose up` and `export` both use these files."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -9,7 +7,8 @@ import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 import jinja2
 
@@ -17,12 +16,8 @@ from clusterkit.ops.build.project import EXPORT_RECORD
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.compose import images, plan
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.build.images import ComposeRelease
-    from clusterkit.ops.compose.plan import Project, Service
+lazy from clusterkit.ops.build.images import ComposeRelease
+lazy from clusterkit.ops.compose.plan import Project, Service
 
 #: The subfolder with passwords. Containers run as other users, so its files are world-readable, but the
 #: subfolder itself has mode 0700. Containers mount its directories, and so see a replaced file at once.

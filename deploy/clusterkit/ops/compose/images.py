@@ -1,7 +1,5 @@
 """Build the images in `compose/images/`, and find or fetch Docker Compose."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -9,7 +7,8 @@ import subprocess
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Mapping
 
 from clusterkit.ops.build import images, import_failure
 from clusterkit.ops.build.wheels import Target
@@ -20,20 +19,16 @@ from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.sharing import layer
 from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime.release.environment import VARIABLE
+lazy from clusterkit.ops.build.images import ComposeRelease
+lazy from clusterkit.ops.build.release import Release
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from clusterkit.ops.build.images import ComposeRelease
-    from clusterkit.ops.build.release import Release
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.runtime.contract.manifest import Manifest
-
-    Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 #: The Python version of each Debian release.
-_PYTHONS: Final[dict[ComposeRelease, str]] = {"trixie": "3.13", "forky": "3.14"}
+_PYTHONS: Final[frozendict[ComposeRelease, str]] = frozendict({"trixie": "3.13", "forky": "3.14"})
 #: The Debian release to fetch Compose from. Its binary also runs on the other releases.
 _DEBIAN_OF_COMPOSE: Final = "trixie"
 #: Image, which is also a stage of its Dockerfile -> its build context in `compose/images/`.

@@ -3,13 +3,12 @@
 Each service's files, environment and command come from the data of its Ansible role (``config.roles``).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 import yaml
 
@@ -17,19 +16,14 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.compose import images
 from clusterkit.ops.config.roles import flower, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.config.roles.app import App
-from clusterkit.ops.inventory.model import Host, WorkerNode
+from clusterkit.ops.inventory.model import Cluster, Host, WorkerNode
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.build.images import ComposeRelease
-    from clusterkit.ops.config.roles import shapes
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.build.images import ComposeRelease
+lazy from clusterkit.ops.config.roles import shapes
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Compose's `--env-file`, in the state directory. It names the project and its Compose files.
 ENVIRONMENT_FILE: Final = "compose.env"
@@ -40,7 +34,7 @@ PROJECT_VARIABLE: Final = "CLUSTERKIT_PROJECT"
 FINGERPRINT_VARIABLE: Final = "CLUSTERKIT_FINGERPRINT"
 BROKER_COUNTS: Final = (1, 3)
 #: The RabbitMQ version of each Debian release.
-_RABBITMQ: Final[dict[ComposeRelease, str]] = {"trixie": "4.0", "forky": "4.3"}
+_RABBITMQ: Final[frozendict[ComposeRelease, str]] = frozendict({"trixie": "4.0", "forky": "4.3"})
 #: The files whose changes `compose up` applies to a running server.
 _APPLIED_LIVE: Final = ("users.json", "definitions.json", "memory.conf")
 #: Patterns for a line of /proc/net/tcp, by port (proc_net(5)). The health checks look for them.

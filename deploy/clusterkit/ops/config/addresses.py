@@ -1,17 +1,12 @@
 """Resolve host addresses, and list the names that each host's TLS certificate must cover."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
-from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.host_groups import ADDRESS_VARIABLE
 from clusterkit.ops.state.credentials.pki import Identity
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster, Host
+lazy from clusterkit.ops.inventory.model import Cluster, Host
 
 
 def resolved(cluster: Cluster) -> Cluster:

@@ -5,20 +5,15 @@ source names the fix. Sources: https://www.rabbitmq.com/security, the CVE record
 https://github.com/valkey-io/valkey/releases.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Iterator, Mapping
 
 from clusterkit.ops.config import broker_versions
 from clusterkit.runtime.core.config.capabilities import parts
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
 #: When the table was last compared with its sources.
 DATE: Final = "2026-12-31"
@@ -26,8 +21,8 @@ DATE: Final = "2026-12-31"
 MAX_AGE: Final = 90
 RABBITMQ: Final = "rabbitmq-server"
 VALKEY: Final = "valkey-server"
-_NAMES: Final = {RABBITMQ: "RabbitMQ", VALKEY: "Valkey"}
-_GROUPS: Final[dict[str, Group]] = {RABBITMQ: "brokers", VALKEY: "results"}
+_NAMES: Final = frozendict({RABBITMQ: "RabbitMQ", VALKEY: "Valkey"})
+_GROUPS: Final[frozendict[str, Group]] = frozendict({RABBITMQ: "brokers", VALKEY: "results"})
 _GUIDE: Final = "docs/howto/brokers.md#run-servers-without-known-vulnerabilities"
 #: RabbitMQ's last public release before 4.3, and that of each older series. Later ones need paid support.
 _LAST_PUBLIC: Final = ("3.13.7", "4.0.9", "4.1.8", "4.2.9")

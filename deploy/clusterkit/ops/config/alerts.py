@@ -1,10 +1,8 @@
 """Generate a cluster's Prometheus alerting rules from the catalogue of problems."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.problem_setup import setup_of
@@ -17,11 +15,9 @@ from clusterkit.runtime.monitor.catalogue.alerts import (
     STORE_FULL,
 )
 from clusterkit.runtime.monitor.catalogue.service_checks import RECEIVER_FAILS
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.monitor.catalogue.model import Alert
-    from clusterkit.runtime.monitor.catalogue.setup import Setup
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.monitor.catalogue.model import Alert
+lazy from clusterkit.runtime.monitor.catalogue.setup import Setup
 
 __all__ = ["CERTIFICATE_DAYS", "FAILURE_RATIO", "LONG_WAIT", "RETRY_RATIO", "STORE_FULL"]
 

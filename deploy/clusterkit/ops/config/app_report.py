@@ -1,20 +1,14 @@
 """Apply the compatibility report (`runtime.release.checks.report`) to a deployment."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Mapping
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import omitted
 from clusterkit.runtime.release.checks.findings import RULES
 from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE, Report
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.releases import Record
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records.releases import Record
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 
 def is_deployed(cluster: Cluster, record: Record) -> bool:

@@ -5,19 +5,14 @@ worker knew them, the broker would redeliver a long task while it runs. Timeouts
 values, because old nodes may still run, and a rollback does not change the broker.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.config import app_report, routes
 from clusterkit.ops.inventory.model.app_settings import CHOICES, AppSettings
 from clusterkit.ops.state.records.releases import Record
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: The number of different `AppSettings` that the timeouts cover, so that a rollback needs no `cluster up`.
 _REMEMBERED: Final = 5

@@ -3,19 +3,14 @@
 The archive holds either .deb files or an extra apt source, depending on the `rabbitmq_packages` setting.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.config import broker_versions
-from clusterkit.ops.inventory.model import UPSTREAM, is_apt_source
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+from clusterkit.ops.inventory.model import UPSTREAM, Cluster, is_apt_source
 
 # For `upstream`. From RabbitMQ's guides of 2026-08, "Installing on Debian and Ubuntu" and "Signatures".
 URL: Final = "https://deb1.rabbitmq.com"
@@ -24,11 +19,13 @@ KEY: Final = {
     "fingerprint": "0A9AF2115F4687BD29803A206B73A36E6026DFCA",
 }
 #: The repositories for each release and processor. There is no Erlang for Arm, and Debian 13 uses its own.
-PLATFORMS: Final = {
-    "bookworm x86_64": ("rabbitmq-erlang/debian/bookworm", "rabbitmq-server/debian/bookworm"),
-    "trixie x86_64": ("rabbitmq-server/debian/trixie",),
-    "noble x86_64": ("rabbitmq-erlang/ubuntu/noble", "rabbitmq-server/ubuntu/noble"),
-}
+PLATFORMS: Final = frozendict(
+    {
+        "bookworm x86_64": ("rabbitmq-erlang/debian/bookworm", "rabbitmq-server/debian/bookworm"),
+        "trixie x86_64": ("rabbitmq-server/debian/trixie",),
+        "noble x86_64": ("rabbitmq-erlang/ubuntu/noble", "rabbitmq-server/ubuntu/noble"),
+    }
+)
 
 
 def pack(cluster: Cluster) -> str:

@@ -5,19 +5,15 @@ and https://www.rabbitmq.com/docs/which-erlang. Two versions may run in one clus
 a rolling upgrade between them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self
+lazy from collections.abc import Collection
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.runtime.core.config.capabilities import TABLE, parts
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-Series = tuple[int, int]
+type Series = tuple[int, int]
 
 
 @dataclass(frozen=True)
@@ -32,23 +28,25 @@ class Step:
     """Whether the metadata must first move from Mnesia, which the later series lacks, to Khepri."""
 
 
-STEPS: Final[dict[tuple[Series, Series], Step]] = {
-    ((3, 8), (3, 9)): Step(flags=False),
-    ((3, 9), (3, 10)): Step(flags=False),
-    ((3, 10), (3, 11)): Step(),
-    ((3, 11), (3, 12)): Step(minimum=(3, 11, 18)),
-    ((3, 12), (3, 13)): Step(),
-    ((3, 13), (4, 0)): Step(),
-    ((3, 13), (4, 1)): Step(),
-    ((3, 13), (4, 2)): Step(),
-    ((4, 0), (4, 1)): Step(),
-    ((4, 0), (4, 2)): Step(),
-    ((4, 1), (4, 2)): Step(),
-    ((4, 2), (4, 3)): Step(khepri=True),
-    # Not tested: see `NEWEST_TESTED`.
-    ((4, 2), (4, 4)): Step(khepri=True),
-    ((4, 3), (4, 4)): Step(),
-}
+STEPS: Final[frozendict[tuple[Series, Series], Step]] = frozendict(
+    {
+        ((3, 8), (3, 9)): Step(flags=False),
+        ((3, 9), (3, 10)): Step(flags=False),
+        ((3, 10), (3, 11)): Step(),
+        ((3, 11), (3, 12)): Step(minimum=(3, 11, 18)),
+        ((3, 12), (3, 13)): Step(),
+        ((3, 13), (4, 0)): Step(),
+        ((3, 13), (4, 1)): Step(),
+        ((3, 13), (4, 2)): Step(),
+        ((4, 0), (4, 1)): Step(),
+        ((4, 0), (4, 2)): Step(),
+        ((4, 1), (4, 2)): Step(),
+        ((4, 2), (4, 3)): Step(khepri=True),
+        # Not tested: see `NEWEST_TESTED`.
+        ((4, 2), (4, 4)): Step(khepri=True),
+        ((4, 3), (4, 4)): Step(),
+    }
+)
 #: (first RabbitMQ version, minimum Erlang, first unsupported Erlang or None if unknown), newest first.
 ERLANG: Final[tuple[tuple[tuple[int, int, int], tuple[int, int], int | None], ...]] = (
     ((4, 3, 0), (27, 0), None),

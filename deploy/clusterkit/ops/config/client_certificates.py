@@ -5,11 +5,9 @@ cluster's secrets and do not expire, like the passwords beside them. So they add
 every control machine. An account's certificate changes with its password, and the CA with the Erlang cookie.
 """
 
-from __future__ import annotations
-
 import hmac
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -17,9 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from clusterkit.ops.state.credentials.pki import x509_name
-
-if TYPE_CHECKING:
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _CA_NAME: Final = "clusterkit client CA"
 _START: Final = datetime(2025, 1, 1, tzinfo=UTC)

@@ -1,19 +1,16 @@
 """Build and write "cluster files": one account's broker and result store settings, saved as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config.servers import CA_FILE, RESULT_MASTER, Servers
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.config import client_certificates
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Subdirectory of the state directory for the files of the inventory's producers.
 _PRODUCERS: Final = "producers"
@@ -71,7 +68,6 @@ def cluster_file(
 def _client_certificate(cluster: Cluster, secrets: Secrets, role: str) -> str:
     if cluster.client_certificates == "none":
         return ""
-    from clusterkit.ops.config import client_certificates  # noqa: PLC0415 - slow to import
 
     return client_certificates.of(secrets, role)
 

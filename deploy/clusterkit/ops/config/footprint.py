@@ -3,19 +3,14 @@
 Comparing two listings reveals manual changes. The command is fast because it needs no Python on the host.
 """
 
-from __future__ import annotations
-
 import re
 from shlex import join, quote
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Sequence
 
 from clusterkit.ops.config import host_requirements
 from clusterkit.runtime.contract.broker_phase import LAST_PEERS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Paths in the cluster's home that Ansible roles write to.
 _MANAGED: Final = (

@@ -1,27 +1,24 @@
 """The free ports, apt packages and writable directories that each host needs."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import network
 from clusterkit.ops.state.records import servers
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster, Group, Host
+lazy from clusterkit.ops.inventory.model import Cluster, Group, Host
 
 #: Packages by group. The first available of `names` is installed, unless a path in `provides` exists.
-_PACKAGES: Final[dict[Group, dict[str, list[str]]]] = {
-    "brokers": {"names": ["rabbitmq-server"], "provides": [*servers.SYSTEM_PATHS["rabbitmq-server"]]},
-    "results": {
-        "names": ["valkey-server", "redis-server"],
-        "provides": [*servers.SYSTEM_PATHS["valkey-server"]],
-    },
-}
+_PACKAGES: Final[frozendict[Group, dict[str, list[str]]]] = frozendict(
+    {
+        "brokers": {"names": ["rabbitmq-server"], "provides": [*servers.SYSTEM_PATHS["rabbitmq-server"]]},
+        "results": {
+            "names": ["valkey-server", "redis-server"],
+            "provides": [*servers.SYSTEM_PATHS["valkey-server"]],
+        },
+    }
+)
 _PROXY: Final = {"names": ["nginx"], "provides": ["/usr/sbin/nginx"]}
 _PROMETHEUS: Final = (
     {"names": ["prometheus"], "provides": ["/usr/bin/prometheus"]},

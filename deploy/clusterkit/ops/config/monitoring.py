@@ -7,23 +7,17 @@ receiver, which keeps it firing and the heartbeat stopped until a message is acc
 exceed `group_interval`. A heartbeat that always fired would continue while no alert can arrive.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
+lazy from collections.abc import Mapping
 
 import yaml
 
 from clusterkit.ops.config import alerts
 from clusterkit.ops.config.roles.shapes import static_file
 from clusterkit.ops.inventory.app_variables import SecretSource
-from clusterkit.ops.state.credentials.secrets import METRICS_USER
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+from clusterkit.ops.state.credentials.secrets import METRICS_USER, Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Scrape interval. It must be under a minute, after which a worker's last report expires.
 SCRAPE: Final = "30s"

@@ -1,22 +1,16 @@
 """Compute each host's ports, firewall rules and /etc/hosts entries, and generate the docs on ports."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 from urllib.parse import urlsplit
+lazy from collections.abc import Iterator
 
-from clusterkit.ops.inventory.model import GROUPS, Group
+from clusterkit.ops.inventory.model import GROUPS, Cluster, Group, Host
 from clusterkit.ops.state.credentials import existing
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster, Host
-
 #: Origin of connections: a group's hosts, `client_networks`, `worker_networks` or the operators' machines.
-Source = Group | Literal["clients", "external", "control"]
+type Source = Group | Literal["clients", "external", "control"]
 
 
 @dataclass(frozen=True)
@@ -33,20 +27,22 @@ class Port:
 _USERS: Final[tuple[Source, ...]] = ("workers", "schedulers", "monitors", "clients", "external", "control")
 _RESULT_USERS: Final[tuple[Source, ...]] = ("results", *_USERS)
 #: All ports, by their key in `ports`. Monitors reach the result store because Flower shows task results.
-PORTS: Final[dict[str, Port]] = {
-    "epmd": Port("brokers", "Erlang's port mapper", ("brokers",)),
-    "distribution": Port("brokers", "RabbitMQ between nodes", ("brokers",)),
-    "amqp": Port("brokers", "RabbitMQ (AMQP)", _USERS),
-    "management": Port("brokers", "RabbitMQ's HTTP API", ("monitors", "external", "control")),
-    "results": Port("results", "the result store", _RESULT_USERS),
-    "sentinel": Port("results", "Sentinel", _RESULT_USERS, "sentinel"),
-    "flower": Port("monitors", "Flower", ("clients", "control")),
-    "flower_backend": Port("monitors", "Flower (proxied on the `flower` port)", (), "proxy"),
-    "metrics": Port("monitors", "the metrics exporter (proxied on the `flower` port)", ()),
-    "prometheus": Port("monitors", "Prometheus (proxied on the `flower` port)", (), "prometheus"),
-    "alertmanager": Port("monitors", "Alertmanager", (), "prometheus"),
-    "alertmanager_peers": Port("monitors", "Alertmanager between monitors", ("monitors",), "peers"),
-}
+PORTS: Final[frozendict[str, Port]] = frozendict(
+    {
+        "epmd": Port("brokers", "Erlang's port mapper", ("brokers",)),
+        "distribution": Port("brokers", "RabbitMQ between nodes", ("brokers",)),
+        "amqp": Port("brokers", "RabbitMQ (AMQP)", _USERS),
+        "management": Port("brokers", "RabbitMQ's HTTP API", ("monitors", "external", "control")),
+        "results": Port("results", "the result store", _RESULT_USERS),
+        "sentinel": Port("results", "Sentinel", _RESULT_USERS, "sentinel"),
+        "flower": Port("monitors", "Flower", ("clients", "control")),
+        "flower_backend": Port("monitors", "Flower (proxied on the `flower` port)", (), "proxy"),
+        "metrics": Port("monitors", "the metrics exporter (proxied on the `flower` port)", ()),
+        "prometheus": Port("monitors", "Prometheus (proxied on the `flower` port)", (), "prometheus"),
+        "alertmanager": Port("monitors", "Alertmanager", (), "prometheus"),
+        "alertmanager_peers": Port("monitors", "Alertmanager between monitors", ("monitors",), "peers"),
+    }
+)
 #: Groups that accept connections. Only their hosts are listed in every host's /etc/hosts.
 NAMED_GROUPS: Final[tuple[Group, ...]] = ("brokers", "results", "monitors")
 _LOOPBACK: Final = "127.0.0.1"

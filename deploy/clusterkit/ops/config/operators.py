@@ -5,18 +5,12 @@ control machine's address to those already allowed, so that it never locks out a
 address is not added: that would admit all of its users, and commands reach the servers through SSH anyway.
 """
 
-from __future__ import annotations
-
 import ipaddress
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable, Mapping
 
 from clusterkit.ops.config import network
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:

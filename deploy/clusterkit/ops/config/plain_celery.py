@@ -1,13 +1,13 @@
 """The exported files for a producer that runs stock Celery and cannot import clusterkit."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from importlib import metadata, resources
 from pprint import pformat
 from string import Template
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
+lazy from pathlib import Path
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files
@@ -18,13 +18,8 @@ from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core.config import url_variables
 from clusterkit.runtime.core.store import chord_state
 from clusterkit.runtime.core.store.connection import REPLY_TIMEOUT, store_addresses
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Producer
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
+lazy from clusterkit.ops.inventory.model import Producer
+lazy from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"

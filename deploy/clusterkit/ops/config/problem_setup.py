@@ -1,15 +1,10 @@
 """Describe a cluster to the catalogue of problems, which also runs on hosts, without the inventory."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import topology
 from clusterkit.runtime.monitor.catalogue.setup import NodeSetup, Setup
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def setup_of(cluster: Cluster) -> Setup:

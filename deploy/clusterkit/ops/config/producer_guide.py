@@ -1,15 +1,11 @@
 """The README and environment file that are exported with a producer's credentials."""
 
-from __future__ import annotations
-
 from string import Template
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.core.builtin.probe import PROBE
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Producer
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
+lazy from clusterkit.ops.inventory.model import Producer
+lazy from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: File name of the cluster file on the producer's machine.
 CLUSTER_FILE: Final = "cluster.json"

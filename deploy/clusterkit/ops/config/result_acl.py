@@ -4,15 +4,11 @@ Parentheses enclose a selector, whose commands are allowed only on the selector'
 ``tests/component/runtime/core/store/test_backend.py`` tests allowed and denied operations on a real server.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_election, store_keys
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster, Producer
+lazy from clusterkit.ops.inventory.model import Cluster, Producer
 
 #: Task results and states, and the channels that announce them.
 _RESULTS: Final = "celery-task-meta-*"

@@ -1,20 +1,15 @@
 """Give a cluster whose inventory lists no queues the queues that the app uses."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime.core.config import capabilities
 from clusterkit.runtime.release.checks import review
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 INSTEAD_OF_PRIORITY: Final = "use a separate queue and worker node for urgent tasks: docs/howto/queues.md"
 

@@ -1,22 +1,16 @@
 """How each role connects to the broker and the result store, and what clusterkit may manage on them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
+lazy from pathlib import Path
 
-from clusterkit.ops.state.credentials.secrets import NUMBERED
+from clusterkit.ops.state.credentials.secrets import NUMBERED, Secrets
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, PRODUCER, SCALER
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.inventory.model.cluster import Group
-    from clusterkit.ops.inventory.model.existing import Url
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model.cluster import Group
+lazy from clusterkit.ops.inventory.model.existing import Url
 
 #: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
 ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower", "retry")

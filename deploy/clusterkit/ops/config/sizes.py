@@ -1,17 +1,12 @@
 """The limits that follow a host's memory or disk (docs/howto/sizing.md#limits). All sizes are in MiB."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.fields import mebibytes
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
 MIB: Final = 1024 * 1024
 #: Percent of a host's memory that remains after the system, the scheduler and the monitoring services.

@@ -6,14 +6,13 @@ rejects a mismatch with error 406. All other queue settings are policies, which 
 holds messages.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
 import re
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Mapping
 
 from clusterkit.ops.config import sizes
 from clusterkit.ops.config.servers import Servers
@@ -23,12 +22,8 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, DUE_EXCHANGE, OTHER_DUE, REVOKES, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS, UNLIMITED_DELIVERIES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.ops.inventory.model import Cluster, Producer, WorkerNode
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster, Producer, WorkerNode
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The topic exchange tasks are published to (`clusterkit.runtime.contract.queues.EXCHANGE`).
 EXCHANGE: Final = "celery"

@@ -1,13 +1,7 @@
 """URLs of a cluster's web UIs, metrics and RabbitMQ HTTP API."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from clusterkit.ops.state.credentials import existing
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def pages(cluster: Cluster) -> dict[str, str]:

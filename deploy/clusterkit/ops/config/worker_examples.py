@@ -1,23 +1,18 @@
 """The examples that are exported with an external node: Docker, Compose, Kamal, systemd and Kubernetes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 import jinja2
 
 from clusterkit.ops.config import unit_options
 from clusterkit.runtime.contract.cluster_file import SCALER
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.servers import Servers
-    from clusterkit.ops.inventory.model import WorkerNode
+lazy from clusterkit.ops.config.servers import Servers
+lazy from clusterkit.ops.inventory.model import WorkerNode
 
 #: The examples' CPU limit, from which `concurrency: auto` follows.
 _CORES: Final = 2

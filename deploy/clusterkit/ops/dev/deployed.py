@@ -1,7 +1,5 @@
 """Read and control the app's services in the supervisord of a single-machine cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -10,7 +8,8 @@ import xmlrpc.client
 from configparser import RawConfigParser
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from supervisor.datatypes import dict_of_key_value_pairs
 from supervisor.xmlrpc import Faults, SupervisorTransport
@@ -22,11 +21,7 @@ from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime.core.config.app_setup import SOURCE_VARIABLE
 from clusterkit.runtime.release import environment as app_environment
 from clusterkit.runtime.release import launch
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Faults that mean that a program is already in the requested state.
 _ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}

@@ -1,20 +1,15 @@
 """The child processes of `clusterkit dev`, and the log files that they write."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
 import subprocess
 import time
-from typing import IO, TYPE_CHECKING
+from typing import IO
+lazy from pathlib import Path
 
 from clusterkit.ops.dev import launcher
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.dev.deployed import Service
+lazy from clusterkit.ops.dev.deployed import Service
 
 
 class Process:

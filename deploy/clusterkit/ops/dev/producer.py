@@ -1,7 +1,5 @@
 """`clusterkit run`: start a command on this machine with the variables of a producer's export."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -9,7 +7,8 @@ import shutil
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files, plain_celery
@@ -20,11 +19,7 @@ from clusterkit.runtime import client
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.release.environment import with_files
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def run(cluster: Cluster, name: str, command: list[str], report: Callable[[str], None]) -> NoReturn:

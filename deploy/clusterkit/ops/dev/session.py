@@ -1,7 +1,5 @@
 """One run of `clusterkit dev`: run the app's services from source, in place of the deployed services."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal
@@ -10,13 +8,16 @@ import tempfile
 import time
 from dataclasses import replace
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
+lazy from pathlib import Path
+
+lazy from rich.console import Console
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import addresses, app_report, urls
 from clusterkit.ops.dev import source as sources
-from clusterkit.ops.dev.deployed import Supervisor
+from clusterkit.ops.dev.deployed import Service, Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
 from clusterkit.ops.inventory import loader
@@ -30,15 +31,8 @@ from clusterkit.ops.state.dev_session import DevProcess, DevSession
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import releases
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rich.console import Console
-
-    from clusterkit.ops.dev.deployed import Service
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: Seconds from a restart until standby processes are launched. Earlier, they would compete for the CPU.
 _STANDBY_DELAY: Final = 3.0

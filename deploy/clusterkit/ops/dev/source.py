@@ -1,23 +1,19 @@
 """Locate the app's source folder and watch it for changes."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Generator, Iterable
+
+lazy import watchfiles
 
 from clusterkit.ops.build import dependencies, plain_folder, project, python_version
-from clusterkit.ops.inventory.model import app_source
+from clusterkit.ops.inventory.model import Cluster, app_source
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
-
-    from clusterkit.ops.inventory.model import Cluster
 
 #: Hidden files; temporary files of Vim, Emacs, JetBrains and `sed -i`; files that a running app writes.
 _IGNORED: Final = re.compile(
@@ -107,8 +103,6 @@ def changes(*folders: Path) -> Generator[set[Path]]:
     Yields an empty set first, and about every 0.1 s while nothing changes. Files that git ignores, hidden
     files, virtual environments and editors' temporary files do not count.
     """
-    import watchfiles  # noqa: PLC0415 - no other command needs it
-
     known = _scan(folders)
     yield set()
     while True:

@@ -4,15 +4,14 @@ Each server is queried over TLS. The control machine's copies would not reveal a
 rotation, or a server that still presents its old certificate.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -20,17 +19,12 @@ from cryptography.exceptions import InvalidSignature
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state.credentials import pki
-from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE
+from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE, Pki
 from clusterkit.runtime.monitor.catalogue.credentials import Expiries, date, relative
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.ops.inventory.model import Cluster, Group
-    from clusterkit.ops.state.credentials.pki import Pki
-
-    #: Host, server name and port.
-    type Server = tuple[str, str, int]
+#: Host, server name and port.
+type Server = tuple[str, str, int]
 
 #: Seconds that a server has to reply. Servers are queried in parallel, so a status waits this long once.
 _TIMEOUT: Final = 3.0

@@ -1,18 +1,15 @@
 """Entry points for checking a running cluster: its services, its status and probe tasks.
 
-Celery and redis-py take half a second to import, which would delay the start of every deployment. Functions
-therefore import the modules that need those libraries on first use.
+Celery and redis-py take half a second to import, which would delay the start of every deployment. The
+modules that need those libraries are therefore imported lazily.
 """
-
-# ruff: noqa: PLC0415
-
-from __future__ import annotations
 
 import contextlib
 import time
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection, Iterable, Mapping
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import routes
@@ -24,16 +21,13 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.release.checks.rules import delivery
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.health import probes, status
-    from clusterkit.ops.health.models import Hosts, ServiceStatus
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote import logs
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.health import facts, metrics, probes, status, stores
+lazy from clusterkit.ops.health.models import Hosts, ServiceStatus
+lazy from clusterkit.ops.health.preflight import broker, preflight
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote import logs
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: Name of the last phase of a deployment.
 PROBE: Final = "Probe tasks"
@@ -99,8 +93,6 @@ def status_of(
     Raises:
         NoClusterError: the cluster was never deployed.
     """
-    from clusterkit.ops.health import facts, status, stores
-
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
     state = facts.query(cluster, hosts, deadline=deadline, report=report)
     return status.judge(replace(state, observed=(*state.observed, *stores.observe(state, read_logs))))
@@ -110,7 +102,6 @@ def of_servers(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:
     """Check the servers that clusterkit installs (``own``), or else the existing ones: `preflight.check`."""
     if own not in {cluster.own_broker, cluster.own_store}:
         return Report()
-    from clusterkit.ops.health.preflight import preflight
 
     return preflight.check(Servers(cluster, secrets.of(cluster)), own=own, probe=probe)
 
@@ -124,8 +115,6 @@ def require(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:
 
 def require_room(cluster: Cluster, batches: Iterable[Mapping[str, int]]) -> None:
     """Raise `PreflightError` if the broker would refuse the connections of new nodes: `broker.of_room`."""
-    from clusterkit.ops.health.preflight import broker
-
     with contextlib.suppress(ClusterUnreachableError):  # `require` reports that, and `up` may repair it
         broker.of_room(cluster, session.administrator(cluster), batches).refuse()
 
@@ -144,8 +133,6 @@ def priority_notes(cluster: Cluster, manifest: Manifest) -> list[str]:
 
 def check(cluster: Cluster, deadline: float) -> probes.Probes:
     """Send test tasks through every queue to every worker node, and wait up to ``deadline`` seconds."""
-    from clusterkit.ops.health import probes
-
     nodes = replies.expected(cluster)
     nodes += cluster.absent(dict(nodes))
     return probes.probe(session.operator_app(cluster), cluster, deadline=deadline, nodes=nodes)
@@ -166,8 +153,6 @@ def verify(
     Raises:
         ClusterUnhealthyError: a worker node did not answer.
     """
-    from clusterkit.ops.health import metrics, probes
-
     progress.start(PROBE)
     app = session.operator_app(cluster)
     metrics.expect(cluster, app.backend.client)

@@ -1,18 +1,13 @@
 """Notice a worker node that crashes while a deployment waits for its probe tasks."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection
 
 from clusterkit.ops.health import checks
 from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime.contract.node_name import logical
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds between two queries of systemd, each of which runs a playbook.
 _SYSTEMD_INTERVAL: Final = 4.0

@@ -1,8 +1,6 @@
 """Read what the control machine has recorded about deployments, for the catalogue of problems."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.inventory import loader
@@ -10,9 +8,7 @@ from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import deployed, drain_marks, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.monitor.catalogue.observations import Deployments, UnfinishedRelease, UnfinishedUp
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The number of recent audit log entries to search for an unfinished deployment.
 _COMMANDS: Final = 200

@@ -1,20 +1,15 @@
 """Measure the cores and memory of each host, and how much of them the worker nodes use."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+lazy from collections.abc import Iterator
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.health import checks
 from clusterkit.ops.remote import playbook, session
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster, Pool
+lazy from clusterkit.ops.inventory.model import Cluster, Pool
 
 #: Default measurement period.
 SECONDS: Final = 3.0

@@ -1,25 +1,25 @@
 """Query the brokers, worker nodes, result store and hosts, for `cluster status` and `cluster doctor`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
+lazy from collections.abc import Callable, Mapping
 
 from celery import Celery
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
+lazy from redis import Redis
 
 from clusterkit.ops.health import certificates, jobs, rotation, schedule_problems
-from clusterkit.ops.health.models import RETIRING
+from clusterkit.ops.health.models import RETIRING, Hosts
 from clusterkit.ops.health.preflight import broker as broker_checks
 from clusterkit.ops.health.preflight import store as store_checks
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.management import STATS_DELAY
+from clusterkit.ops.remote.management import STATS_DELAY, Broker, Node, Queue
 from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
@@ -36,22 +36,13 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, observe, timetable
 from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
+lazy from clusterkit.ops.health.certificates import Certificates
+lazy from clusterkit.ops.health.preflight.report import Check
+lazy from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
+lazy from clusterkit.runtime.monitor.catalogue.flushes import Flush
+lazy from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from concurrent.futures import Future
-
-    from redis import Redis
-
-    from clusterkit.ops.health.certificates import Certificates
-    from clusterkit.ops.health.models import Hosts
-    from clusterkit.ops.health.preflight.report import Check
-    from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
-    from clusterkit.ops.remote.management import Broker, Node, Queue
-    from clusterkit.runtime.monitor.catalogue.flushes import Flush
-    from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck
-
-Response = dict[str, Any]
+type Response = dict[str, Any]
 
 #: Seconds that the status's first attempt waits for a component. Each further attempt waits twice as long.
 _FIRST_ATTEMPT: Final = 3.5

@@ -1,10 +1,7 @@
 """Count the task failures and retries that worker nodes report while `status --watch` runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from redis.exceptions import RedisError
 
@@ -12,9 +9,7 @@ from clusterkit.ops.health.facts import STORE_TIMEOUT
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 class Failures:

@@ -3,14 +3,13 @@
 The brokers, the worker nodes and the store's master already answer `facts.collect`.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterable
 
 import httpx
 from redis.exceptions import RedisError
@@ -25,19 +24,15 @@ from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import receivers, sentinels
 from clusterkit.runtime.monitor.catalogue.service_checks import (
+    Check,
     FailedCheck,
     FailedChecks,
     Receivers,
     ShortHistories,
 )
 from clusterkit.runtime.monitor.queues.health import replicas_in_sync
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from clusterkit.ops.health.models import ServiceStatus
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.monitor.catalogue.service_checks import Check
+lazy from clusterkit.ops.health.models import ServiceStatus
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for each request, and between attempts.
 _TIMEOUT, _INTERVAL = 10.0, 1.0

@@ -1,14 +1,14 @@
 """Read a cluster's Prometheus metrics, and export the configuration to scrape them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
 
 import httpx
 from redis.exceptions import RedisError
+lazy import redis
 
 from clusterkit.ops.config import addresses, alerts, dashboard, monitoring, urls
 from clusterkit.ops.config.servers import CA_FILE
@@ -19,13 +19,7 @@ from clusterkit.runtime import contract
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.counters import EXPECTED, Expected
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import redis
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds that a monitor host has to reply.
 _TIMEOUT: Final = 10.0

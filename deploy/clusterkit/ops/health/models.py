@@ -1,9 +1,7 @@
 """Status records shared by the modules that collect, check and display a cluster's state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING  # noqa: TID251
 
 from clusterkit.runtime.monitor.catalogue.observations import (
     NO_ANSWER,
@@ -17,7 +15,7 @@ from clusterkit.runtime.monitor.catalogue.observations import (
     ServiceStatus,
 )
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.config.host_requirements import HostFacts
 
 __all__ = [
@@ -34,7 +32,7 @@ __all__ = [
 
 
 #: Host -> its manual changes, or None if it did not answer.
-Drift = dict[str, list[str] | None]
+type Drift = dict[str, list[str] | None]
 
 
 @dataclass(frozen=True)

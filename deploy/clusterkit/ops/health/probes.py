@@ -5,35 +5,30 @@ slot, which can take hours. A deployment therefore also counts a worker as healt
 own tasks. No probes are sent to a paused queue; its workers must confirm the pause instead.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from amqp.exceptions import AMQPError, MessageNacked
 from kombu.exceptions import OperationalError
+lazy from celery import Celery
+lazy from celery.result import AsyncResult
 
 from clusterkit.runtime.contract import counters, pauses, priority_order
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.errors import PublishTimeoutError
 from clusterkit.runtime.monitor.queues.pausing import obstacle, sync_pauses
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.result import AsyncResult
-
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
 _RESEND_INTERVAL = 1.0
 _POLL_INTERVAL = 0.05
 #: Long enough for every running node to write a new report between two checks.
 _REPORT_CHECK_INTERVAL = 1.5 * counters.INTERVAL
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 
 @dataclass

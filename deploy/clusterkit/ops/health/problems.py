@@ -1,29 +1,26 @@
 """Advice that commands share with the catalogue of problems, for the next step of their errors."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.config.problem_setup import setup_of
-from clusterkit.runtime.monitor.catalogue import Facts, workers
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, workers
 from clusterkit.runtime.monitor.catalogue.observations import Workers
 from clusterkit.runtime.monitor.catalogue.workers import ignore_start_error
-
-if TYPE_CHECKING:
-    from clusterkit.ops.health.models import NodeStatus
-    from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.inventory.model import Cluster, Group
-    from clusterkit.runtime.monitor.catalogue import Finding
+lazy from clusterkit.ops.health.models import NodeStatus
+lazy from clusterkit.ops.health.probes import Probes
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
 __all__ = ["ignore_start_error"]
 
 #: The service that runs on every host of a group. A missing worker node is reported as unresponsive instead.
-GROUP_SERVICES: Final[dict[Group, str]] = {
-    "brokers": "rabbitmq",
-    "results": "valkey",
-    "schedulers": "scheduler",
-    "monitors": "flower",
-}
+GROUP_SERVICES: Final[frozendict[Group, str]] = frozendict(
+    {
+        "brokers": "rabbitmq",
+        "results": "valkey",
+        "schedulers": "scheduler",
+        "monitors": "flower",
+    }
+)
 
 
 def up(cluster: Cluster) -> str:

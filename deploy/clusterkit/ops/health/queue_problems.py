@@ -1,10 +1,9 @@
 """Compare the broker's queues, exchanges, bindings and policies with the inventory."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterable
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
@@ -17,13 +16,9 @@ from clusterkit.runtime.contract.queues import DUE_EXCHANGE, REVOKES
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.monitor.catalogue.topology import Topology
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from clusterkit.ops.health.facts import Facts
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Queue
+lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.management import Queue
 
 #: Queues for delays, control commands, events, dead-letter notifications, failed tasks and probes.
 INTERNAL_QUEUES: Final = re.compile(
@@ -31,7 +26,7 @@ INTERNAL_QUEUES: Final = re.compile(
     rf"|{re.escape(topology.PROBE_PREFIX)}"
 )
 
-Declared = dict[str, list[dict[str, Any]]]
+type Declared = dict[str, list[dict[str, Any]]]
 
 
 def belongs_to_app(cluster: Cluster, queue: Queue) -> bool:

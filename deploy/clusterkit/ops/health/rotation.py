@@ -4,9 +4,7 @@ The broker's list of connections is the evidence, so stock Celery producers and 
 It does not show a client that is not connected, or one that uses only the result store or the HTTP API.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Collection
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import certificates
@@ -14,12 +12,8 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.catalogue.credentials import Rotations
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Broker
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.management import Broker
 
 
 def owners(cluster: Cluster) -> dict[str, tuple[str, str]]:

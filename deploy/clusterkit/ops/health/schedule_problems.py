@@ -1,7 +1,5 @@
 """Read the state of the schedule, for the catalogue of problems."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 

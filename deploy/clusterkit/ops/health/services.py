@@ -4,8 +4,6 @@ The status is requested often and must be fast, so hosts run only a shell comman
 (``status.yml``). If the cluster runs on this machine under supervisord, supervisord is queried directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil
@@ -15,26 +13,22 @@ from collections import defaultdict
 from configparser import RawConfigParser
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Iterator
 
 import httpx
 
 from clusterkit.ops.health import unit_states
 from clusterkit.ops.health.models import RETIRING, TIMED_OUT, UNREACHABLE, Hosts, ServiceStatus
 from clusterkit.ops.health.problems import GROUP_SERVICES
-from clusterkit.ops.remote.playbook import Task
+from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state import dev_session
 from clusterkit.runtime.contract.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
 from clusterkit.runtime.monitor.catalogue.hosts import Suspended
 from clusterkit.runtime.util import host_capacity
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.playbook import Outcome
-    from clusterkit.ops.remote.timings import TaskRun
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.timings import TaskRun
 
 #: Seconds that a host or supervisord has to reply.
 TIMEOUT: Final = 3

@@ -1,11 +1,12 @@
 """Derive a cluster's status by comparing the inventory with what Celery, RabbitMQ and the hosts report."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+
+lazy from celery import Celery
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.problem_setup import setup_of
@@ -14,8 +15,8 @@ from clusterkit.ops.health import (
     deployments,
     queue_problems,
 )
-from clusterkit.ops.health.facts import query_workers
-from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
+from clusterkit.ops.health.facts import Facts, query_workers
+from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus, ServiceStatus
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit
@@ -45,20 +46,12 @@ from clusterkit.runtime.monitor.catalogue.store_capacity import ServerSetting, S
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
 from clusterkit.runtime.monitor.catalogue.workers import Exports
 from clusterkit.runtime.remedies import Manual, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from celery import Celery
-
-    from clusterkit.ops.health.certificates import Certificates
-    from clusterkit.ops.health.facts import Facts
-    from clusterkit.ops.health.models import ServiceStatus
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.ops.remote.management import Node, Queue
-    from clusterkit.ops.state.records.drain_marks import DrainMark
-    from clusterkit.runtime.contract import pauses
-    from clusterkit.runtime.contract.replies import ActiveQueue, Replies, Stats
+lazy from clusterkit.ops.health.certificates import Certificates
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.ops.remote.management import Node, Queue
+lazy from clusterkit.ops.state.records.drain_marks import DrainMark
+lazy from clusterkit.runtime.contract import pauses
+lazy from clusterkit.runtime.contract.replies import ActiveQueue, Replies, Stats
 
 
 @dataclass(frozen=True)

@@ -1,20 +1,15 @@
 """Compare the size that a deployment gives the result store with the hosts and with the store's data."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import sizes
 from clusterkit.ops.config.sizes import MIB
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: A store may shrink to this multiple of its data, as in the module `valkey_cluster`, which guards restarts.
 _HEADROOM: Final = 1.1

@@ -1,14 +1,13 @@
 """Ask each server of the cluster's own result store about itself. This needs no master."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable
 
 from redis.exceptions import RedisError, ResponseError
 
@@ -22,13 +21,9 @@ from clusterkit.runtime.core import causes
 from clusterkit.runtime.core.store.connection import TransientReplyError, store_client
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.monitor.catalogue.store_servers import StoreDamage, Stores
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.ops.health.facts import Facts
-    from clusterkit.ops.health.models import ServiceStatus
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.models import ServiceStatus
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for a connection, and for each reply.
 _TIMEOUT: Final = 3.0

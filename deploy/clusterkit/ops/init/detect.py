@@ -3,8 +3,6 @@
 The code is parsed, not imported: its dependencies are not installed, and an import may need secrets.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -13,7 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
+lazy from collections.abc import Collection, Iterable, Iterator
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -28,9 +27,6 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.rules import every
 from clusterkit.runtime.release.checks.rules.settings import is_followed
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
 _NOT_THE_APP: Final = re.compile(r"\..*|tests?|migrations|(test_.*|tests|conftest)\.py")
 _SAMPLES: Final = re.compile(r"docs?|examples?")
 #: Files without these words are not parsed, which saves most of the time in a large repository.
@@ -43,17 +39,19 @@ _FINDS_TASKS: Final = re.compile(
 )
 _SERIALIZER: Final = re.compile(r"(celery_)?(task|result)_serializer", re.IGNORECASE)
 #: An inventory key -> the names of the Celery setting that it follows.
-_CHOICES: Final = {
-    "result_backend": re.compile(r"(celery_)?result_backend", re.IGNORECASE),
-    "beat_scheduler": re.compile(r"(celery_?)?beat_scheduler", re.IGNORECASE),
-}
+_CHOICES: Final = frozendict(
+    {
+        "result_backend": re.compile(r"(celery_)?result_backend", re.IGNORECASE),
+        "beat_scheduler": re.compile(r"(celery_?)?beat_scheduler", re.IGNORECASE),
+    }
+)
 _BROKER: Final = re.compile(r"(\w+_)?broker(_url)?", re.IGNORECASE)
 _PRIORITIES: Final = re.compile(r"(celery_|task_)+default_priority|priority_steps", re.IGNORECASE)
 _AMQP_PRIORITIES: Final = re.compile(r"(celery_|task_)+queue_max_priority", re.IGNORECASE)
 _ADDRESS: Final = re.compile(r"://|host|server", re.IGNORECASE)
 _SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
 
-Modules = dict[Path, ast.Module]
+type Modules = dict[Path, ast.Module]
 
 
 @dataclass(frozen=True)

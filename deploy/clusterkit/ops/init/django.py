@@ -1,17 +1,12 @@
 """Find a project's migration command, and Django's settings module for production."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 from clusterkit.ops.build.declared import shell
 from clusterkit.ops.build.declared.search import DEVELOPMENT
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.init.translate import Translation
+lazy from clusterkit.ops.init.translate import Translation
 
 _ALEMBIC: Final = "alembic.ini"
 _MANAGE: Final = "manage.py"

@@ -1,20 +1,16 @@
 """Find the dependency groups, extras and requirements files that a worker's image installs."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.env_files import UNKNOWN
-
-if TYPE_CHECKING:
-    from clusterkit.ops.init.translate import Translation
+lazy from clusterkit.ops.init.translate import Translation
 
 FOR_DEVELOPERS: Final = re.compile(
     r"(?<![a-z])(dev|devel|develop|local|test|lint|doc|debug|typ)(s|es|ing|ment)?\b"

@@ -1,7 +1,5 @@
 """Find the Python version that a project's files name."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from pathlib import Path
@@ -13,13 +11,15 @@ from clusterkit.ops.inventory.model.fields import PYTHONS
 #: An image such as `python:3.13-slim` or `uv:python3.13-trixie`, or a build argument for its tag.
 _DOCKERFILE: Final = r"^(?:FROM .*\bpython:?|ARG +PYTHON_VER\w*=\W?)(3\.\d+)"
 #: Files that name a Python version, and that a release does not read.
-_PYTHON_FILES: Final = {
-    ".tool-versions": r"^python +(3\.\d+)",
-    "runtime.txt": r"^python-(3\.\d+)",
-    "Pipfile": r"^python_version *= *.(3\.\d+)",
-    "Dockerfile": _DOCKERFILE,
-    "Dockerfile?*": _DOCKERFILE,
-}
+_PYTHON_FILES: Final = frozendict(
+    {
+        ".tool-versions": r"^python +(3\.\d+)",
+        "runtime.txt": r"^python-(3\.\d+)",
+        "Pipfile": r"^python_version *= *.(3\.\d+)",
+        "Dockerfile": _DOCKERFILE,
+        "Dockerfile?*": _DOCKERFILE,
+    }
+)
 
 
 def find(folder: Path, root: Path) -> tuple[str, str]:

@@ -1,7 +1,5 @@
 """Add inventories, JSON schemas, `.gitignore` lines and a GitHub Actions workflow to an app's repository."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -15,6 +13,7 @@ from typing import Any, Final
 
 import jinja2
 import yaml
+lazy from setuptools import discovery  # type: ignore[import-untyped]
 
 from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.build.declared.services import Project
@@ -292,7 +291,6 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
             warnings.append(f"{error}: {error.next_step}")
     if found.folder != root or not _discovers_packages(root):
         return {}
-    from setuptools import discovery  # type: ignore[import-untyped]  # noqa: PLC0415 - slow
 
     packages = [name for name in discovery.FlatLayoutPackageFinder.find(root) if "." not in name]
     names = packages or discovery.FlatLayoutModuleFinder.find(root)

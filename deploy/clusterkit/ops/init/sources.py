@@ -1,22 +1,16 @@
 """Choose the files that the development clusters follow, and those that `production` follows."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Collection, Sequence
+lazy from pathlib import Path
 
 from clusterkit.ops.build.declared.search import DEVELOPMENT, PRODUCTION
-from clusterkit.ops.build.declared.services import REPLACED
+from clusterkit.ops.build.declared.services import REPLACED, Project, Service
 from clusterkit.ops.init.translate import Translation, stand_in, translate, unread
 from clusterkit.ops.inventory.env_files import SWITCH, UNKNOWN, is_passed, looks_secret
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-    from pathlib import Path
-
-    from clusterkit.ops.build.declared.services import Project, Service
 
 #: Files of a real deployment. A local cluster must not get their database, which its hook would migrate.
 _REMOTE: Final = r"(?<![a-z])(prod|production|prd|stage|staging)(?![a-z])"

@@ -1,10 +1,9 @@
 """Translate the services that a project declares into inventory keys, and record each source and omission."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+lazy from collections.abc import Callable
 
 from pydantic import TypeAdapter
 
@@ -15,12 +14,10 @@ from clusterkit.ops.inventory.model.cluster import LOCAL_STOP_TIMEOUT
 from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
 from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.build.declared.shell import Command
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.build.declared.services import Service, Variable
-    from clusterkit.ops.build.declared.shell import Command
 
 
 def _bounds(autoscale: str) -> dict[str, int]:
@@ -29,17 +26,19 @@ def _bounds(autoscale: str) -> dict[str, int]:
 
 
 #: An option of `celery worker` -> the worker node's key, and the conversion. Later ones depend on the pool.
-_KEYS: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
-    "queues": ("queues", lambda text: list(dict.fromkeys(map(queue_name, text.split(","))))),
-    "pool": ("pool", lambda text: text.replace("processes", "prefork")),
-    "concurrency": ("concurrency", lambda text: "auto" if text in {"auto", "0"} else int(text)),
-    "autoscale": ("concurrency", _bounds),
-    "max_memory_per_child": ("max_memory_per_child", "{}K".format),
-    **{
-        key: (key, int)
-        for key in ("prefetch_multiplier", "time_limit", "soft_time_limit", "max_tasks_per_child")
-    },
-}
+_KEYS: Final[frozendict[str, tuple[str, Callable[[str], Any]]]] = frozendict(
+    {
+        "queues": ("queues", lambda text: list(dict.fromkeys(map(queue_name, text.split(","))))),
+        "pool": ("pool", lambda text: text.replace("processes", "prefork")),
+        "concurrency": ("concurrency", lambda text: "auto" if text in {"auto", "0"} else int(text)),
+        "autoscale": ("concurrency", _bounds),
+        "max_memory_per_child": ("max_memory_per_child", "{}K".format),
+        **{
+            key: (key, int)
+            for key in ("prefetch_multiplier", "time_limit", "soft_time_limit", "max_tasks_per_child")
+        },
+    }
+)
 #: Options that are read elsewhere, or whose job the cluster does by itself.
 _COVERED: Final = {
     "app",

@@ -1,7 +1,5 @@
 """Validate the apt package names (`system_packages`) and directories (`writable`) that an app needs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Final

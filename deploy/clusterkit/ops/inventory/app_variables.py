@@ -1,7 +1,5 @@
 """Types for the app's environment variables and secrets in the inventory."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final
 

@@ -1,18 +1,16 @@
 """Read the `.env` files that the inventory key `env_file` or a Compose service names."""
 
-from __future__ import annotations
-
 import io
 import os
 import re
 from collections import ChainMap
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
+lazy from pathlib import Path
+
+lazy from dotenv import parser
 
 from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 _SECRET_NAME: Final = re.compile(
     r"SECRET|PASS|PWD|PW(?![A-Z])|TOKEN|KEY|CREDENTIAL|PRIVATE|AUTH|SALT|DSN|HOOK", re.IGNORECASE
@@ -75,7 +73,6 @@ def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
             The message never quotes the content.
     """
     # `dotenv_values` would skip an invalid line, and does not expand as Compose does.
-    from dotenv import parser  # noqa: PLC0415 - most commands read no such file
 
     try:
         text = path.read_text(encoding="utf-8-sig")

@@ -1,7 +1,5 @@
 """The `hooks` settings: commands that run before and after a release."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
@@ -9,7 +7,7 @@ from pydantic import AfterValidator, Field
 from clusterkit.ops.inventory.strict import Model
 
 #: Hooks that run on a host, in the app's environment.
-AppHook = Literal["before_release", "after_release", "on_failure"]
+type AppHook = Literal["before_release", "after_release", "on_failure"]
 
 
 def _command(value: str) -> str:

@@ -1,24 +1,20 @@
 """Parse the hosts and groups in hosts.yml (Ansible's YAML inventory format)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterator
 
 from clusterkit.ops.inventory.model import GROUPS, Group, Host
 from clusterkit.ops.inventory.model.cluster import OPTIONAL_GROUPS
-from clusterkit.ops.inventory.yaml_source import Position, Problem
+from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from clusterkit.ops.inventory.yaml_source import Document, KeyPath
 
 #: Allowed sizes of the groups that need a quorum. An even size tolerates no more failures than the odd size
 #: below it, and RabbitMQ advises against more than 7 members in a quorum queue.
-MAJORITY_GROUPS: Final[dict[str, tuple[int, ...]]] = {"brokers": (1, 3, 5, 7), "results": (1, 3, 5)}
+MAJORITY_GROUPS: Final[frozendict[str, tuple[int, ...]]] = frozendict(
+    {"brokers": (1, 3, 5, 7), "results": (1, 3, 5)}
+)
 
 #: The only host variable that clusterkit defines.
 ADDRESS_VARIABLE: Final = "cluster_address"

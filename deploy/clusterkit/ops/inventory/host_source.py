@@ -3,8 +3,6 @@
 Most of Ansible's error output is dropped, because it quotes lines of scripts and variable files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -18,16 +16,14 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.model import GROUPS
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model.settings import HostSource
+lazy from clusterkit.ops.inventory.model.settings import HostSource
 
 #: Host name -> its connection variables, and its roles as `groups`.
 Hosts = dict[str, dict[str, Any]]

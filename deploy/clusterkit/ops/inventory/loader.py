@@ -4,16 +4,16 @@ Ansible reads the same directory. Files and settings that only Ansible would rea
 clusterkit settings in other group_vars) are rejected, so that nothing is silently ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Iterator
 
 from pydantic import ValidationError
+lazy from packaging.version import Version
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory import host_groups, host_source, omitted, paths, project_root, rules
@@ -27,11 +27,7 @@ from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Pr
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.ops.inventory.model.cluster import Derivation
+lazy from clusterkit.ops.inventory.model.cluster import Derivation
 
 HOSTS_FILE: Final = "hosts.yml"
 #: Values of the app's secrets (`{file: secrets.yml}`). `ansible.cfg` makes Ansible ignore this file.
@@ -330,7 +326,6 @@ class _Loader:
         wanted = self.raw.get(key)
         if not isinstance(wanted, str) or not KIT_VERSION.fullmatch(wanted):
             return
-        from packaging.version import Version  # noqa: PLC0415 - many inventories do not need it
 
         if Version(wanted) > Version(__version__):
             message = f"needs clusterkit {wanted} or later, but this is {__version__}"

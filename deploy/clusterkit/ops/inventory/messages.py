@@ -1,9 +1,11 @@
 """Translate Pydantic validation errors into messages for inventory authors."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
+
+lazy from pydantic import BaseModel
+lazy from pydantic_core import ErrorDetails
 
 from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource
 from clusterkit.ops.inventory.hooks import Hooks
@@ -17,16 +19,8 @@ from clusterkit.ops.inventory.model import (
     WorkerNode,
 )
 from clusterkit.ops.inventory.model.settings import HostSource
-from clusterkit.ops.inventory.yaml_source import describe_value
+from clusterkit.ops.inventory.yaml_source import KeyPath, describe_value
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from pydantic import BaseModel
-    from pydantic_core import ErrorDetails
-
-    from clusterkit.ops.inventory.yaml_source import KeyPath
 
 #: Location parts added by Pydantic (dictionary keys and union tags) that do not appear in the YAML.
 _INTERNAL_PARTS = {"[key]", "[number]", "[sizes]"}

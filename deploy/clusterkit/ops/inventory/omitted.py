@@ -4,11 +4,10 @@ Omitted queues come from the Celery app's routing. Only a deployment imports the
 use the queues that the last deployment saved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
 
 from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE, CHOICES, AppSettings
 from clusterkit.ops.inventory.model.cluster import Derivation
@@ -16,12 +15,8 @@ from clusterkit.ops.inventory.model.workers import DEFAULT_PROFILE, profiles_of
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, NoClusterError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.inventory.rules import RawSettings
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.rules import RawSettings
 
 #: Stands in for the app's queues until the first deployment.
 _CELERY_DEFAULT: Final = "celery"

@@ -3,8 +3,6 @@
 Relative paths are rewritten to start at the project root, so that a saved path is valid in every git clone.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

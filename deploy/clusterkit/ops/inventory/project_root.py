@@ -1,7 +1,5 @@
 """Find the project root: the folder with the inventories (`deploy/clusters/`) and the state (`.cluster/`)."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from shlex import quote

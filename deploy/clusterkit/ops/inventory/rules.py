@@ -4,12 +4,11 @@ The rules run on the raw YAML values, so that all problems are reported together
 be built. They skip values of the wrong type, which Pydantic reports.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
+lazy from collections.abc import Callable, Iterator
 
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.model.app import app_source, joined, locations, version_hint
@@ -18,15 +17,10 @@ from clusterkit.ops.inventory.model.fields import overlap
 from clusterkit.ops.inventory.model.ports import ONLY_ON_HOSTS, default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
 from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
-from clusterkit.ops.inventory.yaml_source import format_path
+from clusterkit.ops.inventory.yaml_source import KeyPath, format_path
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
 from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.ops.inventory.yaml_source import KeyPath
 
 #: The key path and message of an error or warning.
 Finding = tuple["KeyPath", str]
@@ -292,25 +286,29 @@ def _ports_differ(written: RawSettings) -> Iterator[Finding]:
 
 
 #: Backend -> setting that requires it -> explanation for users of other backends.
-_ONLY_WITH: Final[dict[str, dict[str, str]]] = {
-    "supervisor": {
-        "home": "other backends use fixed paths",
-        "bind_address": "hosts listen on their own address (cluster_address in hosts.yml)",
-    },
-    "systemd": {
-        "client_networks": "other backends have no firewall",
-        "hosts_from": "other backends run on one machine",
-        "worker_networks": "other backends have no firewall",
-        "client_certificates": "other backends do not use TLS",
-        "flower_certificate": "other backends do not use TLS",
-        "operator_networks": "other backends have no firewall",
-        "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
-        "rabbitmq_plugins": "other backends enable only the management plugin",
-        "firewall": "other backends have no firewall",
-        "prometheus": "`clusterkit cluster metrics --out DIR` writes a configuration for your own Prometheus",
-        "alerts": "`clusterkit cluster metrics --out DIR` writes alert rules for your own Prometheus",
-    },
-}
+_ONLY_WITH: Final[frozendict[str, dict[str, str]]] = frozendict(
+    {
+        "supervisor": {
+            "home": "other backends use fixed paths",
+            "bind_address": "hosts listen on their own address (cluster_address in hosts.yml)",
+        },
+        "systemd": {
+            "client_networks": "other backends have no firewall",
+            "hosts_from": "other backends run on one machine",
+            "worker_networks": "other backends have no firewall",
+            "client_certificates": "other backends do not use TLS",
+            "flower_certificate": "other backends do not use TLS",
+            "operator_networks": "other backends have no firewall",
+            "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
+            "rabbitmq_plugins": "other backends enable only the management plugin",
+            "firewall": "other backends have no firewall",
+            "prometheus": (
+                "`clusterkit cluster metrics --out DIR` writes a configuration for your own Prometheus"
+            ),
+            "alerts": "`clusterkit cluster metrics --out DIR` writes alert rules for your own Prometheus",
+        },
+    }
+)
 _NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max", "devices", "unit_settings")
 
 
@@ -380,11 +378,13 @@ def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
 
 
 #: Keys that configure one of the cluster's own servers -> the key that replaces that server.
-_SERVER_SETTINGS: Final = {
-    "rabbitmq_settings": "broker_url",
-    "rabbitmq_plugins": "broker_url",
-    "valkey_settings": "result_url",
-}
+_SERVER_SETTINGS: Final = frozendict(
+    {
+        "rabbitmq_settings": "broker_url",
+        "rabbitmq_plugins": "broker_url",
+        "valkey_settings": "result_url",
+    }
+)
 
 
 def _server_settings_have_a_server(written: RawSettings) -> Iterator[Finding]:

@@ -1,12 +1,11 @@
 """JSON Schemas of an inventory's files, for editors. Only the loader checks how keys relate to each other."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
 
 from pydantic.json_schema import GenerateJsonSchema
 
@@ -14,9 +13,6 @@ from clusterkit.ops.inventory.host_groups import ADDRESS_VARIABLE
 from clusterkit.ops.inventory.model import GROUPS, Settings
 from clusterkit.ops.inventory.model.fields import PYTHONS
 from clusterkit.ops.inventory.strict import Model, none_as_empty
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: The newest draft that all common editors support.
 _DRAFT: Final = "http://json-schema.org/draft-07/schema#"

@@ -1,7 +1,5 @@
 """Base class and helpers for the inventory models."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict

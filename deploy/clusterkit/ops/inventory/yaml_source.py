@@ -1,19 +1,15 @@
 """Read YAML files with the line number of every key, for error messages."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import yaml
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 #: Path from the root of a document to a value: mapping keys and list indexes.
-KeyPath = tuple[str | int, ...]
+type KeyPath = tuple[str | int, ...]
 
 _STANDARD_TAGS = "tag:yaml.org,2002:"
 _VAULT_HEADER = "$ANSIBLE_VAULT;"

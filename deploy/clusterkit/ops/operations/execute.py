@@ -1,12 +1,10 @@
 """`clusterkit exec`: run a command with the deployed user, release and variables of a worker node."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess
 from configparser import RawConfigParser
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from supervisor.datatypes import dict_of_key_value_pairs
 
@@ -15,9 +13,7 @@ from clusterkit.ops.state import lock
 from clusterkit.ops.state.sharing import host_ssh, shared
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.release import command as runner
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Sets the variables of the active slot of the node $node, from the files of `clusterkit_units.py`.
 #: The pipes of SSH belong to the login's user, so the command could not open /dev/stdin.

@@ -1,14 +1,14 @@
 """Pause or resume a queue: set or delete a key in the result store, and wait for the workers to react."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
 
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
+lazy from celery import Celery
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.remote import session
@@ -21,16 +21,10 @@ from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.pausing import obstacle, result, save, sync_pauses
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from celery import Celery
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.actions import Result
-    from clusterkit.runtime.contract.pauses import Pause
-    from clusterkit.runtime.contract.replies import PauseState
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.actions import Result
+lazy from clusterkit.runtime.contract.pauses import Pause
+lazy from clusterkit.runtime.contract.replies import PauseState
 
 #: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
 TIMEOUT: Final = 60.0

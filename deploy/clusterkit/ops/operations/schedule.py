@@ -1,19 +1,15 @@
 """Read and write RedBeat's schedule in the result store."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redbeat.decoder import RedBeatJSONDecoder
+lazy import redis
 
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX, STATICS
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.core.store.replication import wait_for_replicas
-
-if TYPE_CHECKING:
-    import redis
 
 
 @dataclass(frozen=True)

@@ -3,19 +3,21 @@
 Messages that stay in the queue are requeued together after the last one is read, which keeps their order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection, Iterator, Sequence
+lazy from pathlib import Path
 
 from redis.exceptions import RedisError
+lazy from kombu import Connection
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.queues.transport import (
+    Message,
     Publisher,
     Reader,
     SoleReader,
@@ -52,22 +54,14 @@ from clusterkit.runtime.monitor.queues.messages import check_delivery_limit
 from clusterkit.runtime.monitor.queues.replay import (
     REVOKED,
     Destination,
+    OnTask,
     Replayed,
     Report,
     Results,
     with_reasons,
 )
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-    from pathlib import Path
-
-    from kombu import Connection
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.transport import Message
-    from clusterkit.runtime.monitor.queues.replay import OnTask
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _REPORT_EVERY: Final = 100
 #: The most messages that are read for the report of a release, which an operator may be waiting for.

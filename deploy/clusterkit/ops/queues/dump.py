@@ -1,7 +1,5 @@
 """Move a queue's messages to a file and back. Each message is always in the queue, the file or both."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json
@@ -11,12 +9,15 @@ import re
 import time
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 from clusterkit.ops.queues import files, shovel
 from clusterkit.ops.queues.dead_letters import sole_reader
 from clusterkit.ops.queues.files import Writer, writing
 from clusterkit.ops.queues.transport import (
+    Message,
     Publisher,
     Reader,
     check_destination,
@@ -31,14 +32,8 @@ from clusterkit.runtime.contract.queues import DELAY, DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.transport import Message
-    from clusterkit.runtime.monitor.queues.replay import OnTask, Report
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.monitor.queues.replay import OnTask, Report
 
 #: The number of messages to sync to disk before acknowledging them.
 _BATCH: Final = 500

@@ -1,12 +1,12 @@
 """Validate and read the dump files that `dump_file` writes."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError
@@ -21,10 +21,6 @@ from clusterkit.runtime.monitor.queues.dump_file import (
     writing,
 )
 from clusterkit.runtime.monitor.queues.messages import Message
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 __all__ = ["FORMAT", "Summary", "Writer", "check", "messages", "writing"]
 

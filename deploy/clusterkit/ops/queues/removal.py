@@ -1,32 +1,25 @@
 """Delete a queue that is no longer in the inventory, and redirect its messages to another queue."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 from redis.exceptions import RedisError
+lazy from kombu import Connection
 
 from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.health import queue_problems
 from clusterkit.ops.queues import shovel
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.management import STATS_DELAY
+from clusterkit.ops.remote.management import STATS_DELAY, Broker
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kombu import Connection
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Broker
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None]) -> int:

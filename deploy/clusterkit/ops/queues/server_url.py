@@ -1,12 +1,11 @@
 """Parse the URL of a Celery broker or result backend that clusterkit did not deploy, and connect to it."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
+lazy from collections.abc import Iterator
 
 import redis
 from amqp.exceptions import AMQPError
@@ -17,20 +16,17 @@ from redis.sentinel import MasterNotFoundError
 from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 GUIDE: Final = "docs/howto/migrate.md"
 #: Seconds to wait for a connection or a reply.
 TIMEOUT: Final = 30.0
-_PORTS: Final = {"redis": 6379, "rediss": 6379, "sentinel": 26379, "amqp": 5672, "amqps": 5671}
-_ALIASES: Final = {"valkey": "redis", "valkeys": "rediss", "pyamqp": "amqp"}
-_WITHOUT_TLS: Final = {"rediss": "redis", "amqps": "amqp"}
+_PORTS: Final = frozendict({"redis": 6379, "rediss": 6379, "sentinel": 26379, "amqp": 5672, "amqps": 5671})
+_ALIASES: Final = frozendict({"valkey": "redis", "valkeys": "rediss", "pyamqp": "amqp"})
+_WITHOUT_TLS: Final = frozendict({"rediss": "redis", "amqps": "amqp"})
 _TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname")
 #: Named after Celery's transport options.
 _KEYS: Final = ("global_keyprefix", "sep", "unacked_key", "unacked_index_key")
 _SENTINEL: Final = ("master_name", "sentinel_username", "sentinel_password")
-_OPTIONS: Final = {"redis": _KEYS, "sentinel": _KEYS + _SENTINEL, "amqp": ("management_url",)}
+_OPTIONS: Final = frozendict({"redis": _KEYS, "sentinel": _KEYS + _SENTINEL, "amqp": ("management_url",)})
 
 
 @dataclass(frozen=True, repr=False)

@@ -4,20 +4,19 @@ Each message is acknowledged after the broker confirms its copy. Killing the pro
 message, but cannot lose one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math
 import time
 from collections import Counter
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterable
 
 from kombu.transport.native_delayed_delivery import level_name
 
 from clusterkit.ops.config.topology import DELAY_BITS, EXCHANGE
-from clusterkit.ops.queues.transport import Publisher, Reader, connected, interruptible
+from clusterkit.ops.queues.transport import Message, Publisher, Reader, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -25,12 +24,7 @@ from clusterkit.runtime.contract.headers import TURN
 from clusterkit.runtime.contract.queues import DELAY, DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.transport import Message
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _PREFETCH: Final = 500
 #: Seconds without a delivery before checking whether the queue is empty.

@@ -4,8 +4,6 @@ A message stays on the broker until its `Found.remove` is called, and is not rea
 `Source.rewind`. RabbitMQ cannot show a message without delivering it, so check `Source.effect` first.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import enum
@@ -17,25 +15,21 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 from urllib.parse import quote
+lazy from collections.abc import Callable, Collection, Iterator
 
 import amqp
 import redis.exceptions
 from kombu.utils import json
 
-from clusterkit.ops.queues.server_url import TIMEOUT
+from clusterkit.ops.queues.server_url import TIMEOUT, ServerUrl
 from clusterkit.ops.queues.transport import Message, Publisher
 from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.core.config.celery_settings import SOCKET_SETTINGS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import rabbitmq_api
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from clusterkit.ops.queues.server_url import ServerUrl
 
 #: Queues without tasks: control commands, their replies, events, broadcasts, and the rpc backend's results.
 _NOT_TASKS: Final = re.compile(r".*\.pidbox|celeryev\..*|(bcast\.)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

@@ -6,15 +6,15 @@ with connected(cluster) as connection, Reader(connection, "celery.dead") as read
         reader.remove(message)
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 from amqp.exceptions import AMQPError
 from celery import Celery
 from kombu.exceptions import OperationalError
+lazy from kombu import Connection
 
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES
 from clusterkit.runtime import configure
@@ -23,13 +23,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.messages import Message, Publisher, Reader, SoleReader, check_queue
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kombu import Connection
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 __all__ = [
     "Message",

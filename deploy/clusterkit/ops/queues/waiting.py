@@ -4,12 +4,10 @@ Each read of a quorum queue uses up one of a message's deliveries, and marks it 
 are therefore only counted. Calls are visible in the workers, and among the failed tasks and dead letters.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
@@ -17,7 +15,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.ops.health.queue_problems import belongs_to_app
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.queues.dump import INTERNAL_QUEUES
-from clusterkit.ops.queues.transport import check_queue, connected
+from clusterkit.ops.queues.transport import Message, check_queue, connected
 from clusterkit.ops.remote import replies, session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.runtime.contract import calls
@@ -30,10 +28,7 @@ from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.transport import Message
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds that a worker node has to list its calls. A rollback must not wait long for a node that hangs.
 _REPLY_TIMEOUT: Final = 3.0

@@ -1,24 +1,18 @@
 """Records the commands that Flower's pages also show: those on tasks and queues, and repairs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.lock import audited
 from clusterkit.runtime.contract.actions import Result
 from clusterkit.runtime.contract.store_keys import AUDIT
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.audit import AuditEntry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.audit import AuditEntry
 
 
 @contextlib.contextmanager

@@ -8,8 +8,6 @@ would test another path than the alerts take. Publishing the API through nginx w
 because the API can silence every alert.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess
@@ -18,16 +16,14 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.config import alerts, monitoring, urls
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for one program on a monitor, including SSH's 25 s to connect.
 _TIMEOUT: Final = 40

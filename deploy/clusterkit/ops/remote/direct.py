@@ -5,27 +5,21 @@ to a replicated queue, so a question to each new node of a release would cost th
 node's report in the result store says whether it accepts a command published to its own queue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import uuid
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Collection, Mapping
 
 import kombu
+lazy from celery import Celery
+lazy from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract import counters
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from celery import Celery
 
 
 def accepting(app: Celery, nodes: Collection[str]) -> dict[str, bool]:
     """Return whether they accept direct commands, for those ``nodes`` whose running process has reported."""
-    from redis.exceptions import RedisError  # noqa: PLC0415 - slow to import, and a release starts without it
-
     try:
         stored = app.backend.client.mget([counters.PREFIX + node for node in nodes])
     except RedisError:

@@ -4,30 +4,24 @@ The check runs on the control machine, because only the broker user `operator` m
 commands. The Ansible role `worker` requests it through `handover_server`.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterable
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
+lazy from celery import Celery
+lazy from kombu import Connection
 
 from clusterkit.ops.remote import direct
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.monitor.queues.pausing import UNSUPPORTED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from celery import Celery
-    from kombu import Connection
-
-    from clusterkit.runtime.contract.replies import Stats
+lazy from clusterkit.runtime.contract.replies import Stats
 
 _REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.

@@ -4,8 +4,6 @@ As a separate command, the check would import Celery again for each host, at 0.6
 imports Celery anyway, so the Ansible action `services` calls this process through a socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -14,11 +12,12 @@ import socket
 import tempfile
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING  # noqa: TID251
+lazy from collections.abc import Callable, Iterator, Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+lazy from clusterkit.ops.remote import handover
 
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from celery import Celery
 
     from clusterkit.ops.remote.handover import Pair
@@ -86,7 +85,6 @@ def _answer(
             arguments = json.loads(request.readline())
             with lock:  # importing and patching Celery is not thread-safe
                 app = connect()
-                from clusterkit.ops.remote import handover  # noqa: PLC0415 - see `session`
             pairs = handover.pairs_of(*arguments)
             failed = handover.wait(app, pairs, checks.deadline, canceled=has_left)
             reply = handover.describe(failed, checks.deadline)

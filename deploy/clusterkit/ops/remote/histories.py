@@ -1,19 +1,13 @@
 """Combines the monitors' answers to one question about the task history."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, TypedDict, cast
+from typing import Final, TypedDict, cast
+lazy from collections.abc import Mapping, Sequence
 
-from clusterkit.runtime.contract.task_listing import Description, Gap, ListedTask
+from clusterkit.runtime.contract.task_listing import Description, Gap, ListedTask, Listing
 from clusterkit.runtime.monitor import task_ids
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from clusterkit.runtime.contract.task_listing import Listing
 
 #: What only a task's first events report. A monitor that has its last event may have missed those.
 _CALL: Final = ("name", "queue", "args", "kwargs", "sent", "parent", "children")

@@ -4,32 +4,26 @@ The hooks run on one host, and the notifications on the control machine. Every c
 release does so inside ``ReleaseHooks.around()``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import subprocess
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.state import audit, lock
-from clusterkit.ops.state.credentials.app_environment import COMMON, secret_names
+from clusterkit.ops.state.credentials.app_environment import COMMON, AppEnvironment, secret_names
 from clusterkit.runtime.core.config.app_setup import UMASK_VARIABLE
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.release.hook import CommandResult, HookOrder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.hooks import AppHook
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.records.release_entry import How
-    from clusterkit.ops.state.records.releases import Record
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.hooks import AppHook
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records.release_entry import How
+lazy from clusterkit.ops.state.records.releases import Record
 
 #: Lines of a failed command's output that are shown.
 _TAIL: Final = 40

@@ -1,7 +1,5 @@
 """Show the logs of the services on all hosts, from the journal, log files or containers."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import json
@@ -10,9 +8,11 @@ import time
 from datetime import UTC, datetime
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from rich.text import Text
+lazy from rich.console import Console
 
 from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime.contract.attempts import State, word
@@ -20,17 +20,11 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.suggest import did_you_mean
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.task_listing import ShownAttempt
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.task_listing import ShownAttempt
-
-    #: Takes the service, the number of lines, the cursors by host and service, and a task's ID.
-    Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], playbook.Outcome]
+#: Takes the service, the number of lines, the cursors by host and service, and a task's ID.
+type Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], playbook.Outcome]
 
 #: The default number of lines per service, and of a task's entries per service.
 LINES, TASK_ENTRIES = 20, 100_000

@@ -1,7 +1,5 @@
 """Read and change a RabbitMQ cluster through the management HTTP API of any of its nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time
@@ -9,8 +7,9 @@ import urllib.error
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 from urllib.parse import quote
+lazy from collections.abc import Iterable, Iterator, Sequence
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE
@@ -20,9 +19,6 @@ from clusterkit.runtime.monitor.catalogue.brokers import ALARM_ADVICE
 from clusterkit.runtime.monitor.queues import forwarding
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 __all__ = ["STATS_DELAY", "ApiError", "Broker", "Node", "Queue"]
 
@@ -37,7 +33,7 @@ STATS_DELAY: Final = 6.0
 
 
 #: What a login may see: all of the cluster's own broker, or one virtual host of an existing broker.
-Access = Literal["own", "administrator", "policymaker"]
+type Access = Literal["own", "administrator", "policymaker"]
 
 
 class ApiError(ClusterUnreachableError):

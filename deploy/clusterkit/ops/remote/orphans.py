@@ -5,8 +5,6 @@ command has died and released the cluster's lock. A watchdog process therefore h
 command dies, the watchdog runs this module to stop the playbook.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -16,12 +14,10 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.state import lock
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Environment variable with the directory in which each process of a run locks a file, `main-PID` or
 #: `task-PID` (ansible/bin/ansible-playbook). Unlike /proc, such locks exist on every POSIX system.

@@ -3,19 +3,15 @@
 The hosts' certificates do not name this machine, so the proxy verifies them in place of the browser.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 import ssl
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.remote.tunnel import Address
+lazy from clusterkit.ops.remote.tunnel import Address
 
 #: Seconds for a connection to one monitor host.
 _TIMEOUT: Final = 10.0

@@ -3,12 +3,10 @@
 Each monitor records its own history, so each may lack a period that another has.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from urllib.parse import quote
 
 import httpx
@@ -17,12 +15,9 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.remote import histories
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract.task_listing import Gap
+from clusterkit.runtime.contract.task_listing import Description, Gap, Listing
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.task_listing import Description, Listing
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds. A search makes two queries of up to 10 s each.
 _TIMEOUT: Final = httpx.Timeout(30, connect=5)

@@ -1,7 +1,5 @@
 """Run clusterkit's playbooks through ansible-runner, with live progress and readable errors."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -17,9 +15,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable, Iterator
 
 import yaml
+lazy import ansible_runner
 
 from clusterkit.ops.common import host_keys, resources, ssh_errors
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
@@ -34,13 +34,10 @@ from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.monitor.catalogue.hosts import FREE_SPACE
 from clusterkit.runtime.release.environment import text_of, unpacked
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.build import import_failure
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: Python script that runs ansible-playbook.
 _LAUNCHER = resources.KIT / "ansible" / "bin" / "ansible-playbook"
@@ -65,7 +62,7 @@ _DISK_FULL = re.compile(r"No space left on device|No usable temporary directory"
 _APP_EXIT = re.compile(r"(worker-.+|scheduler) (exited during start-up|does not stay up)")
 
 #: Role -> the hosts on which a run applies it.
-Plays = dict[str, list[str]]
+type Plays = dict[str, list[str]]
 
 
 class Task(StrEnum):
@@ -362,8 +359,6 @@ class _Process:
     """
 
     def __init__(self, cluster: Cluster, arguments: tuple[str, ...]) -> None:
-        import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
-
         work = cluster.state_dir / "ansible"
         artifacts = self._artifacts = work / "artifacts" / uuid.uuid4().hex
         artifacts.mkdir(mode=0o700, parents=True)
@@ -634,8 +629,6 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if playbook == "preflight":
         return UnreachableError(outcome.failures)
     if any(failure.result.get("import_failed") for failure in outcome.failures):
-        from clusterkit.ops.build import import_failure  # noqa: PLC0415 - most commands build nothing
-
         return import_failure.explain(
             "the app failed to load, so the release was not activated:",
             masked(str(outcome.failures[0]), secrets),

@@ -8,8 +8,6 @@ keeps the real addresses, verifies certificates against them, and fails over as 
 Forwarded ports would break both Sentinel's addresses and the certificate checks.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import errno
@@ -21,7 +19,9 @@ import threading
 import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Iterator, Mapping
+lazy from pathlib import Path
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import operators
@@ -36,13 +36,8 @@ from clusterkit.ops.remote.tunnel import (
     attach,
 )
 from clusterkit.ops.state.sharing import host_ssh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for a TCP handshake before a command prefers SSH, and before it concludes that there is no route.
 _PROBE_TIMEOUT, _CONNECT_TIMEOUT = 1.0, 5.0

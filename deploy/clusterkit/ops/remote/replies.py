@@ -4,18 +4,13 @@ A broadcast ends after a number of replies, whoever sends them. A worker that is
 take the place of one that is, which would then seem silent.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.node_name import logical
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.ops.remote.management import Queue
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.ops.remote.management import Queue
 
 _CONTROL_QUEUE: Final = ".celery.pidbox"
 

@@ -1,39 +1,36 @@
 """Entry points to a running cluster: its Celery app, RabbitMQ's HTTP API and read-only playbooks.
 
-Celery and redis-py take half a second to import, which would delay the start of every deployment. Functions
-therefore import the modules that need those libraries on first use.
+Celery and redis-py take half a second to import, which would delay the start of every deployment. The
+modules that need those libraries are therefore imported lazily.
 """
-
-# ruff: noqa: PLC0415
-
-from __future__ import annotations
 
 import contextlib
 import json
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+
+lazy from celery import Celery
+lazy from redis import Redis
+lazy from redis.exceptions import RedisError
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
-from clusterkit.ops.remote.management import Broker
+from clusterkit.ops.remote.management import Access, Broker
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX, COMMITS, TASKS
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from celery import Celery
-    from redis import Redis
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Access
-    from clusterkit.ops.state.credentials.secrets import Role
-    from clusterkit.runtime.contract.task_listing import Description
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote import pages
+lazy from clusterkit.ops.state.credentials.secrets import Role
+lazy from clusterkit.runtime import client
+lazy from clusterkit.runtime.contract.task_listing import Description
+lazy from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
+lazy from clusterkit.runtime.monitor import task_info
 
 
 def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
@@ -48,8 +45,6 @@ def operator_app(cluster: Cluster) -> Celery:
         NoClusterError: the cluster was never deployed.
         ClusterUnreachableError: the cluster does not answer.
     """
-    from clusterkit.runtime import client
-
     return client.connect(path=cluster.operator_file)
 
 
@@ -81,8 +76,6 @@ def store_master(cluster: Cluster) -> str:
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
     """
-    from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
-
     if not cluster.sentinel:
         return next(iter(cluster.group("results")), "")
     file = ClusterFile.load(cluster.operator_file)
@@ -93,10 +86,6 @@ def store_master(cluster: Cluster) -> str:
 @contextlib.contextmanager
 def store(cluster: Cluster) -> Iterator[Redis]:
     """Yield a client of the result store. Raise `ClusterUnreachableError` if one of its commands fails."""
-    from redis.exceptions import RedisError
-
-    from clusterkit.runtime.core.store.connection import store_client
-
     file = ClusterFile.load(cluster.operator_file)
     try:
         with contextlib.closing(store_client(file, retry_for=0)) as client:
@@ -128,9 +117,6 @@ def describe_task(cluster: Cluster, task_id: str) -> Description:
         BadInputError: several ids start with ``task_id``.
         ClusterUnreachableError: neither the result store nor Flower answers.
     """
-    from clusterkit.ops.remote import pages
-    from clusterkit.runtime.monitor import task_info
-
     try:
         with store(cluster) as client:
             whole = task_info.whole_id(client, task_id)

@@ -1,13 +1,9 @@
 """Progress hint for Ansible tasks that stop services, which can be slow while Celery tasks finish."""
 
-from __future__ import annotations
+from typing import Final
+lazy from collections.abc import Sequence
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Ansible modules that stop or restart services.
 ACTIONS: Final = {"services", "service_control"}

@@ -1,16 +1,11 @@
 """Report how long each task of a playbook took."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
+
+lazy from rich.table import Table
 
 from clusterkit.ops.common.tables import new_table
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.table import Table
 
 #: Number of tasks that get their own table row; the rest share one.
 _MAX_ROWS = 20

@@ -1,7 +1,5 @@
 """Open TCP connections from a host, with OpenSSH's dynamic forwarding."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -16,7 +14,7 @@ from typing import Final
 
 from clusterkit.ops.common import ssh_errors
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 #: Becomes SSH. `read` returns once this process is gone, however it ended; `kill 0` includes a ProxyCommand.
 _WATCHED: Final = 'exec 3<&0; (read -r _ <&3; rm -rf "$0"; kill 0) & exec "$@" 2>"$0/log"'

@@ -5,8 +5,6 @@ ran that command. The log is append-only, and is written through ``clusterkit.op
 on hosts, the local log is synchronized with copies on the hosts (``clusterkit.ops.state.sharing.shared``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools
@@ -19,23 +17,19 @@ import socket
 import time
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Any, Literal, Self
+from typing import IO, Any, Literal, Self
+lazy from collections.abc import Iterable, Iterator
+lazy from pathlib import Path
 
 from pydantic import TypeAdapter
 from rich.markup import escape
+lazy from rich.console import Console
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract import actions, formats, masking
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: `running` describes the current lock holder and is never written to the log. A `killed` entry is written
 #: by the next command that takes the lock. A command without the lock writes `started` before it begins.

@@ -7,30 +7,23 @@ A deployment is recorded as a commit of the default branch, plus the blobs that 
 alone would miss uncommitted changes, and refuse every clone after a squash merge.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model.existing import URL_KEYS
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import deployed, source_hosts
-from clusterkit.ops.state.records.deployed import Version
+from clusterkit.ops.state.records.deployed import Part, Version
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.ops.state.records.revisions import Repository
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.deployed import Part
-    from clusterkit.ops.state.records.revisions import Revision
+from clusterkit.ops.state.records.revisions import Repository, Revision
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Files of an inventory that are checked by other means, or differ between clones.
 _OWN_FILES: Final = (loader.VAULT_FILE, loader.SECRETS_FILE)

@@ -1,17 +1,13 @@
 """The processes of a running `clusterkit dev`, recorded for `cluster status`."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.state import lock
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Prefixes of the names of the services that import the app, which `clusterkit dev` replaces.
 APP_SERVICES: Final = ("worker-", "scheduler")

@@ -7,15 +7,15 @@ Comparing cluster names is not enough, because another checkout or inventory can
 - A single-machine cluster has no CA. The Erlang cookie in its data directory must match the state's cookie.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
 import re
 from contextvars import ContextVar
 from shlex import quote
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Mapping
+lazy from pathlib import Path
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials import keystore, secrets
@@ -23,12 +23,7 @@ from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.sharing import old_cluster
 from clusterkit.runtime.contract import formats
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: In the state directory: the path of the inventory, relative to the checkout if it is inside.
 INVENTORY_FILE: Final = "inventory-path"

@@ -1,19 +1,13 @@
 """Tell the next holder of the cluster lock what a command left behind that was killed or lost the lock."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import datetime
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.records import drain_marks, releases, takeover
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.audit import AuditEntry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.audit import AuditEntry
 
 
 def describe(cluster: Cluster, command: AuditEntry) -> str:

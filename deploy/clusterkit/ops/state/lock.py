@@ -8,8 +8,6 @@ Both locks are released when the command exits. If the command is killed while a
 released once the playbook has stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import itertools
@@ -22,7 +20,10 @@ from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final
+lazy from collections.abc import Iterable, Iterator
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import PreflightError
@@ -33,13 +34,7 @@ from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.sharing import shared
 from clusterkit.ops.state.sharing.host_link import LEASE
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "lock"
 #: Locked only by the command itself, whereas its playbook inherits the lock of `_FILE`.

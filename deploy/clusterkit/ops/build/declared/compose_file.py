@@ -1,7 +1,5 @@
 """Evaluate Compose files. `docker compose config` would need Docker, and give no line numbers."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import dataclass, replace
@@ -15,7 +13,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError, Va
 from clusterkit.ops.inventory import env_files, yaml_source
 from clusterkit.ops.inventory.yaml_source import Document  # noqa: TC001
 
-_Keys = dict[str, Any]
+type _Keys = dict[str, Any]
 
 
 def _mapping(value: Any, info: ValidationInfo) -> Any:

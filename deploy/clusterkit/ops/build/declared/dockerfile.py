@@ -1,7 +1,5 @@
 """Read what a Dockerfile says about the app: its Python, its variables, its command and its files."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -1,15 +1,11 @@
 """Find a project's Compose files and its Procfile, and tell those for development from production's."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 from clusterkit.ops.build.declared import compose_file
 from clusterkit.ops.inventory import yaml_source
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 #: Words in a file's path, as in `compose.prod.yml` or `.envs/.local/.django`.
 PRODUCTION: Final = re.compile(r"(?<![a-z])(prod|production|prd)(?![a-z])|^Procfile(:|$)")

@@ -1,25 +1,20 @@
 """Work out what each service of a project runs, and what it needs that only Compose provides."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import durationpy
 
 from clusterkit.ops.build import plain_folder
 from clusterkit.ops.build.declared import compose_file, dockerfile, search, shell
 from clusterkit.ops.inventory import env_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from clusterkit.ops.build.declared.compose_file import Definition
+lazy from clusterkit.ops.build.declared.compose_file import Definition
 
 #: Variables that describe an image or its build, not the app.
 _OF_THE_IMAGE: Final = re.compile(

@@ -1,20 +1,16 @@
 """Find the `celery` commands and the exported variables in a command line and the scripts that it names."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Iterator
 
 import click
 from celery.bin.celery import celery
 
 from clusterkit.ops.inventory.env_files import UNKNOWN, expand
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 #: The program, or its entry point as watchfiles takes it.
@@ -33,7 +29,7 @@ _HARMLESS: Final = re.compile(
     r"((2|if|elif|then|else|do|!) )*(echo|printf|rm|touch|mkdir|ch(own|mod)|cd|\[+|test) "
 )
 #: How a word changes the number of open conditions.
-_NESTING: Final = {"if": 1, "case": 1, "fi": -1, "esac": -1}
+_NESTING: Final = frozendict({"if": 1, "case": 1, "fi": -1, "esac": -1})
 #: A file such as `.env.local` that a line sources, or reads in another way, as in `export $(cat .env)`.
 _ENV_FILE: Final = re.compile(
     r"""(?:(?<!\S)\.|source|cat|grep .*|<|-file|dotenv -f)[ ="']+([\w./-]*\.env\b[\w.-]*)"""

@@ -1,10 +1,8 @@
 """The commands ``clusterkit cluster backup`` and ``clusterkit cluster restore``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -24,10 +22,11 @@ from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from clusterkit.ops.operations.recovery.backup import Backup, Restored
-    from clusterkit.ops.state.credentials.vault import Vault
+lazy from clusterkit.ops.operations.recovery import backup as backups
+lazy from clusterkit.ops.operations.recovery.backup import Backup, Restored
+lazy from clusterkit.ops.operations.release.commands import source_option
+lazy from clusterkit.ops.state.credentials import vault
+lazy from clusterkit.ops.state.credentials.vault import Vault
 
 _EXCLUDED = "Messages and results are not included; clusterkit queue dump saves a queue to a file."
 
@@ -63,8 +62,6 @@ def backup(
       clusterkit cluster backup
       clusterkit cluster backup /mnt/backups/monday.backup --password-file ~/.backup-password
     """
-    from clusterkit.ops.operations.recovery import backup as backups
-
     loaded = load_deployed(cluster)
     path = file or backups.default_path(loaded)
     made = backups.create(loaded, path, _vault(password_file, new=True), stderr)
@@ -121,9 +118,6 @@ def restore(
       clusterkit cluster restore monday.backup --cluster lab
       clusterkit cluster restore monday.backup --cluster lab --keep   # new hosts
     """
-    from clusterkit.ops.operations.recovery import backup as backups
-    from clusterkit.ops.operations.release.commands import source_option
-
     options = backups.Options(force, app_source and source_option(app_source), other_release)
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
@@ -210,8 +204,6 @@ def _directory(cluster: str, name: str) -> Path:
 
 
 def _vault(password_file: Path | None, *, new: bool) -> Vault:
-    from clusterkit.ops.state.credentials import vault
-
     if password_file:
         return vault.Vault(password_file)
     if given := vault.from_environment():

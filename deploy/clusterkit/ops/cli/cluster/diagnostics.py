@@ -1,7 +1,5 @@
 """Read-only commands: ``clusterkit cluster doctor`` and ``audit``."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated
 
@@ -11,6 +9,16 @@ from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.config import addresses
+lazy from clusterkit.ops.health import checks
+lazy from clusterkit.ops.health.doctor import doctor as diagnosis
+lazy from clusterkit.ops.operations.deploy import baseline, prepare
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.state import audit as record
+lazy from clusterkit.ops.state import lock
+lazy from clusterkit.runtime.monitor.catalogue import Severity
 
 
 def doctor(
@@ -28,19 +36,11 @@ def doctor(
       clusterkit cluster doctor --cluster lab --drift
       clusterkit cluster doctor --json | jq '.findings[] | {severity, what, fix}'
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.config import addresses
-    from clusterkit.ops.health import checks
-    from clusterkit.ops.health.doctor import doctor
-    from clusterkit.ops.operations.deploy import baseline, prepare
-    from clusterkit.runtime.monitor.catalogue import Severity
-
     loaded = load_deployed(cluster)
     with Progress(f"cluster {loaded.name}: doctor", [prepare.PREFLIGHT], stderr, detail="brief") as progress:
         progress.start(prepare.PREFLIGHT)
-        found = doctor.judge(
-            doctor.collect(
+        found = diagnosis.judge(
+            diagnosis.collect(
                 loaded,
                 preflight=lambda: prepare.check_hosts(addresses.resolved(loaded), progress),
                 drift=lambda: baseline.drift(addresses.resolved(loaded)) if drift else {},
@@ -48,7 +48,7 @@ def doctor(
             )
         )
     if as_json:
-        print_json({"cluster": loaded.name, "findings": [*map(doctor.to_json, found)]})
+        print_json({"cluster": loaded.name, "findings": [*map(diagnosis.to_json, found)]})
     else:
         views.show_findings(found, "" if found else f"no risks found on cluster {loaded.name}", stdout)
     problems = [finding for finding in found if finding.severity is not Severity.NOTE]
@@ -74,10 +74,6 @@ def audit(
       clusterkit cluster audit --cluster lab
       clusterkit cluster audit --lines 500 --json | jq '.[] | select(.outcome != "ok")'
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.ops.state import audit as record
-    from clusterkit.ops.state import lock
-
     loaded = load(cluster, containers=True)
     if problem := session.merge_page_actions(loaded):
         typer.echo(f"recent actions on Flower's pages may be missing: {problem}", err=True)

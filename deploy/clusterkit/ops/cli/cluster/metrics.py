@@ -1,56 +1,57 @@
 """The command ``clusterkit cluster metrics``, which shows the cluster's Prometheus metrics."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from collections.abc import Iterator
 
 import typer
+lazy from prometheus_client.parser import text_string_to_metric_families
+lazy from prometheus_client.samples import Sample
+lazy from rich.table import Table
 
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from prometheus_client.samples import Sample
-    from rich.table import Table
+lazy from clusterkit.ops.cli.views import brief
+lazy from clusterkit.ops.health import metrics as live
+lazy from clusterkit.runtime.monitor.metrics import SOURCES
 
 #: Table title -> (label that identifies a row, column -> metric). Histograms are shown as means.
-_TABLES: Final = {
-    "Worker nodes": (
-        "node",
-        {
-            "up": "clusterkit_node_up",
-            "consuming": "clusterkit_node_consuming",
-            "slots": "clusterkit_worker_slots",
-            "busy": "clusterkit_worker_busy_slots",
-        },
-    ),
-    "Tasks": (
-        "task",
-        {
-            "started": "clusterkit_tasks_started_total",
-            "done": "clusterkit_tasks_succeeded_total",
-            "failed": "clusterkit_tasks_failed_total",
-            "retried": "clusterkit_tasks_retried_total",
-            "again": "clusterkit_tasks_redelivered_total",
-            "waited": "clusterkit_task_wait_seconds",
-            "ran": "clusterkit_task_run_seconds",
-        },
-    ),
-    "Queues": (
-        "queue",
-        {
-            "ready": "clusterkit_queue_messages_ready",
-            "unacknowledged": "clusterkit_queue_messages_unacknowledged",
-            "consumers": "clusterkit_queue_consumers",
-        },
-    ),
-}
+_TABLES: Final = frozendict(
+    {
+        "Worker nodes": (
+            "node",
+            {
+                "up": "clusterkit_node_up",
+                "consuming": "clusterkit_node_consuming",
+                "slots": "clusterkit_worker_slots",
+                "busy": "clusterkit_worker_busy_slots",
+            },
+        ),
+        "Tasks": (
+            "task",
+            {
+                "started": "clusterkit_tasks_started_total",
+                "done": "clusterkit_tasks_succeeded_total",
+                "failed": "clusterkit_tasks_failed_total",
+                "retried": "clusterkit_tasks_retried_total",
+                "again": "clusterkit_tasks_redelivered_total",
+                "waited": "clusterkit_task_wait_seconds",
+                "ran": "clusterkit_task_run_seconds",
+            },
+        ),
+        "Queues": (
+            "queue",
+            {
+                "ready": "clusterkit_queue_messages_ready",
+                "unacknowledged": "clusterkit_queue_messages_unacknowledged",
+                "consumers": "clusterkit_queue_consumers",
+            },
+        ),
+    }
+)
 
 
 def metrics(
@@ -74,11 +75,6 @@ def metrics(
       clusterkit cluster metrics --text | grep clusterkit_queue
       clusterkit cluster metrics --cluster lab --out /etc/prometheus/clusterkit
     """
-    from prometheus_client.parser import text_string_to_metric_families
-
-    from clusterkit.ops.health import metrics as live
-    from clusterkit.runtime.monitor.metrics import SOURCES
-
     loaded = load_deployed(cluster, containers=True)
     if out:
         print_line(f"wrote {live.export(loaded, out)}")
@@ -122,8 +118,6 @@ def _tables(samples: list[Sample]) -> Iterator[Table]:
 
 
 def _cell(sums: dict[tuple[str, str], float], metric: str, row: str) -> str:
-    from clusterkit.ops.cli.views import brief
-
     if metric.endswith("_seconds"):
         count = sums.get((f"{metric}_count", row))
         return brief(sums[f"{metric}_sum", row] / count) if count else ""

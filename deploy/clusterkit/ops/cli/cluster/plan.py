@@ -1,7 +1,5 @@
 """The command `cluster plan`."""
 
-from __future__ import annotations
-
 import typer
 from rich.text import Text
 
@@ -10,6 +8,7 @@ from clusterkit.ops.cli.options import AllowMissing, ChangeServer, ClusterName, 
 from clusterkit.ops.common.errors import ChangesPendingError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.operations.deploy import plan as planning
 
 _STYLES = {"add": "green", "remove": "red", "restart": "yellow", "replace": "yellow"}
 
@@ -30,10 +29,8 @@ def plan(
       clusterkit cluster plan
       clusterkit cluster plan --cluster lab --json | jq '.changes[] | select(.kind == "broker")'
     """
-    from clusterkit.ops.operations.deploy import plan
-
     loaded = load_changed(cluster, change_server, yes=True, pool="")
-    planned = plan.plan(loaded, stderr, allow_missing=allow_missing)
+    planned = planning.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(planned)
     else:

@@ -1,8 +1,6 @@
 """The commands that deploy, roll back and list releases of the app: ``clusterkit release`` etc."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -20,9 +18,10 @@ from clusterkit.ops.cli.options import (
 )
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-
-if TYPE_CHECKING:
-    from clusterkit.ops.operations.release.summary import RolloutResult
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.operations.deploy.options import Options
+lazy from clusterkit.ops.operations.release import commands, listing, summary
+lazy from clusterkit.ops.operations.release.summary import RolloutResult
 
 Source = Annotated[
     str,
@@ -70,9 +69,6 @@ def release(
       clusterkit release --cluster lab --source git+https://example.org/app@v2
       clusterkit release --cluster lab --app-source "apache-superset==6.1.0 + ../settings"
     """
-    from clusterkit.ops.operations.deploy.options import Options
-    from clusterkit.ops.operations.release import commands
-
     options = Options(
         source=source,
         upgrade=upgrade,
@@ -115,9 +111,6 @@ def rollback(
       clusterkit rollback --cluster lab
       clusterkit rollback 1f0c2a9b7d3e --cluster lab
     """
-    from clusterkit.ops.operations.deploy.options import Options
-    from clusterkit.ops.operations.release import commands
-
     options = Options(
         release=release_id,
         code_only=code_only,
@@ -139,9 +132,6 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
       clusterkit cluster releases --cluster lab
       clusterkit cluster releases --json | jq '.[] | select(.current) | .entry.id'
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.operations.release import listing
-
     loaded = load_deployed(cluster)
     releases = listing.known(loaded)
     if as_json:
@@ -151,8 +141,6 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
 
 
 def _show(rolled: RolloutResult, *, as_json: bool) -> None:
-    from clusterkit.ops.operations.release import summary
-
     if as_json:
         print_json(rolled)
     else:

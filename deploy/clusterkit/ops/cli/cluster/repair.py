@@ -1,8 +1,6 @@
 """The command ``clusterkit repair``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +9,9 @@ from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from clusterkit.ops.operations.repair.repair import Outcome
-    from clusterkit.ops.operations.repair.step import Step
+lazy from clusterkit.ops.operations.repair import repair as operation
+lazy from clusterkit.ops.operations.repair.repair import Outcome
+lazy from clusterkit.ops.operations.repair.step import Step
 
 
 @locking
@@ -39,8 +36,6 @@ def repair(
       clusterkit repair --cluster production
       clusterkit repair --cluster production --yes --json
     """
-    from clusterkit.ops.operations.repair import repair as operation
-
     loaded = load_deployed(cluster, connects=False)
 
     def confirm(steps: list[Step]) -> None:

@@ -1,21 +1,18 @@
 """The output of ``clusterkit cluster status``: once, or as a live view."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.cli.console import print_json, stderr, stdout
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, InterruptedByUserError, report
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.health.status import Status
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.cli import views
+lazy from clusterkit.ops.health.failures import Failures
+lazy from clusterkit.ops.health.status import Status
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds between updates of the live view.
 _WATCH_INTERVAL: Final = 3
@@ -44,8 +41,6 @@ def print_once(found: Status, *, as_json: bool) -> None:
         ClusterUnreachableError: the broker is down.
         ClusterUnhealthyError: the cluster has other problems.
     """
-    from clusterkit.ops.cli import views
-
     if as_json:
         print_json(found.to_json())
     else:
@@ -63,9 +58,6 @@ def watch(load: Callable[[], Cluster], status_of: Callable[[Cluster], Status], *
 
     ``load`` is called for each update, because the operator may drain a host or edit the inventory meanwhile.
     """
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.health.failures import Failures
-
     failures, since = Failures(), time.strftime("%H:%M:%S")
 
     def update() -> None:

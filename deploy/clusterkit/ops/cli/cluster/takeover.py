@@ -1,11 +1,11 @@
 """``clusterkit cluster takeover``: replace the CA and all passwords."""
 
-from __future__ import annotations
-
 from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.operations.recovery import takeover as operation
+lazy from clusterkit.ops.state.records.takeover import GUIDE
 
 
 @locking
@@ -20,9 +20,6 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
     Examples:
       clusterkit cluster takeover --cluster production
     """
-    from clusterkit.ops.operations.recovery import takeover as operation
-    from clusterkit.ops.state.records.takeover import GUIDE
-
     loaded = load(cluster, secrets=False)
     operation.check(loaded)
     confirm_steps(operation.steps(loaded), "a takeover restarts the whole cluster", yes=yes)

@@ -1,12 +1,12 @@
 """The ``clusterkit failed`` commands, which list, show, retry and drop failed tasks and dead letters."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import asdict, replace
 from operator import itemgetter
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from collections.abc import Callable, Iterable, Sequence
+lazy from datetime import datetime
 
 import typer
 from rich.text import Text
@@ -29,14 +29,16 @@ from clusterkit.runtime.monitor.queues.dead_message import (
 )
 from clusterkit.runtime.monitor.queues.failure_groups import Groups
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from datetime import datetime
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.dead_letters import Survey
-    from clusterkit.runtime.monitor.queues.replay import Replayed
+lazy from clusterkit.ops.cli.tasks.reporting import reported
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.queues import dead_letters
+lazy from clusterkit.ops.queues.dead_letters import Survey
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.state.records.releases import Record
+lazy from clusterkit.runtime.contract import counters
+lazy from clusterkit.runtime.monitor import job_progress
+lazy from clusterkit.runtime.monitor.queues import chord_outlook, dump_file
+lazy from clusterkit.runtime.monitor.queues.replay import MERGED, Replayed, call_of
 
 #: Default number of messages listed, and characters shown of an error or of arguments.
 _LIMIT, _SHORT = 20, 50
@@ -96,9 +98,6 @@ def list_failed(
       clusterkit failed list --task shop.orders.confirm --limit 0 --json
       clusterkit failed list --dead
     """
-    from clusterkit.ops.queues import dead_letters
-    from clusterkit.runtime.monitor.queues.replay import call_of
-
     wanted = Selection((), task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead)
     source, totals = selection.source, list[int]()
@@ -175,8 +174,6 @@ def show(
       clusterkit failed show 1adc7e9e --dead --redact
       clusterkit failed show 1adc7e9e --dead --raw
     """
-    from clusterkit.ops.queues import dead_letters
-
     loaded, selection = _select(cluster, Selection((name,)), dead=dead)
     _warn_of_gap(loaded, selection.source)
     letters = [
@@ -241,10 +238,6 @@ def retry(
       clusterkit failed retry --release 1f0c2a9b7d3e
       clusterkit failed retry --dead --all --to default
     """
-    from clusterkit.ops.cli.tasks.reporting import reported
-    from clusterkit.ops.queues import dead_letters
-    from clusterkit.runtime.monitor.queues import chord_outlook
-
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead, every=every)
@@ -282,8 +275,6 @@ def retry(
 
 
 def _show_replayed(done: Replayed, nothing: str) -> None:
-    from clusterkit.runtime.monitor.queues.replay import MERGED
-
     for queue, number in sorted(done.queues.items()):
         print_line(f"{number} retried in queue {queue}")
     for why, number in done.left.items():
@@ -297,8 +288,6 @@ def _show_replayed(done: Replayed, nothing: str) -> None:
 
 
 def _periods(cluster: Cluster, release: str) -> tuple[tuple[datetime, datetime], ...]:
-    from clusterkit.ops.state.records.releases import Record
-
     if periods := Record.load(cluster).periods(release):
         return periods
     raise BadInputError(
@@ -336,10 +325,6 @@ def drop(
       clusterkit failed drop --error ValueError --until 7d --yes
       clusterkit failed drop --reason expired
     """
-    from clusterkit.ops.cli.tasks.reporting import reported
-    from clusterkit.ops.queues import dead_letters
-    from clusterkit.runtime.monitor.queues import dump_file
-
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead, every=every)
@@ -382,9 +367,6 @@ def _select(
         BadInputError: there is no filter and ``every`` is false, the job is unknown, or the cluster keeps no
             failed tasks.
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.monitor import job_progress
-
     source = DEAD if dead or wanted.reason else FAILURES
     if wanted == Selection() and not (every or job):
         raise BadInputError(
@@ -409,9 +391,6 @@ def _select(
 
 def _warn_of_gap(cluster: Cluster, source: Source) -> str:
     """Warn if ``source`` may lack some of the cluster's failures. Return the reason, or ""."""
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.contract import counters
-
     if source != FAILURES:
         return ""
     try:

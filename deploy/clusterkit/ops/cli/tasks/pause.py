@@ -1,8 +1,6 @@
 """The commands ``clusterkit queue pause`` and ``clusterkit queue resume``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from rich.text import Text
@@ -11,10 +9,10 @@ from clusterkit.ops.cli.console import print_json, print_line, single_phase, std
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.pause import Outcome
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations import pause as pausing
+lazy from clusterkit.ops.operations.pause import Outcome
+lazy from clusterkit.ops.remote.actions import recorded
 
 Timeout = Annotated[float, typer.Option(min=0, help="Seconds for the worker nodes to confirm.")]
 
@@ -36,13 +34,10 @@ def pause(
     Examples:
       clusterkit queue pause io --reason "the partner's API is down"
     """
-    from clusterkit.ops.operations import pause
-    from clusterkit.ops.remote.actions import recorded
-
     loaded = load_deployed(cluster, containers=True)
     with recorded(loaded, "pause", queue) as entry:
         with single_phase(f"cluster {loaded.name}: pause queue {queue}", "Pause") as doing:
-            outcome = pause.pause(loaded, queue, reason, doing, timeout)
+            outcome = pausing.pause(loaded, queue, reason, doing, timeout)
         entry.conclude(outcome.result())
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)
@@ -63,13 +58,10 @@ def resume(
     Examples:
       clusterkit queue resume io
     """
-    from clusterkit.ops.operations import pause
-    from clusterkit.ops.remote.actions import recorded
-
     loaded = load_deployed(cluster, containers=True)
     with recorded(loaded, "resume", queue) as entry:
         with single_phase(f"cluster {loaded.name}: resume queue {queue}", "Resume") as doing:
-            outcome = pause.resume(loaded, queue, doing, timeout)
+            outcome = pausing.resume(loaded, queue, doing, timeout)
         entry.conclude(outcome.result())
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)

@@ -1,7 +1,5 @@
 """The ``clusterkit queue`` commands, which list, pause, dump, load or remove a queue."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +13,13 @@ from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.util.plurals import counted
+lazy from clusterkit.ops.cli.tasks.reporting import reported
+lazy from clusterkit.ops.queues import dump as dumping
+lazy from clusterkit.ops.queues import removal
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.state.lock import audited, cluster_lock
+lazy from clusterkit.runtime.contract.pauses import Pause
+lazy from clusterkit.runtime.monitor.queue_overview import NUMBERS, SHORT_HEADINGS, cell, read, shown
 
 commands = command_group("List, pause, resume, dump, load and remove queues.")
 
@@ -30,10 +35,6 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
       clusterkit queue list
       clusterkit queue list --json | jq '.queues[] | {name, ready, wait}'
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.contract.pauses import Pause
-    from clusterkit.runtime.monitor.queue_overview import NUMBERS, SHORT_HEADINGS, cell, read, shown
-
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
         broker = session.monitor(loaded)
@@ -76,13 +77,10 @@ def dump(
       clusterkit queue dump celery.dead dead.jsonl
       clusterkit queue dump celery.delayed delayed.jsonl
     """
-    from clusterkit.ops.queues import dump
-    from clusterkit.ops.state.lock import audited
-
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: dump queue {queue}"
     with audited(loaded), single_phase(title, "Dump") as doing:
-        taken = dump.dump(loaded, queue, file, doing)
+        taken = dumping.dump(loaded, queue, file, doing)
     if as_json:
         print_json({"queue": queue, "file": str(file), "messages": taken})
     else:
@@ -91,7 +89,7 @@ def dump(
             f" {loaded.command('queue load', file)}"
         )
         if queue in loaded.queues:
-            print_line(f"Delayed tasks are not included; to save them, dump the queue {dump.DELAYED}.")
+            print_line(f"Delayed tasks are not included; to save them, dump the queue {dumping.DELAYED}.")
 
 
 @commands.command("load")
@@ -115,13 +113,10 @@ def load_file(
       clusterkit queue load cpu.jsonl
       clusterkit queue load cpu.jsonl --queue io
     """
-    from clusterkit.ops.cli.tasks.reporting import reported
-    from clusterkit.ops.queues import dump
-
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
     with reported(loaded, "restore") as (entry, reporter), single_phase(title, "Load") as doing:
-        done = dump.load(loaded, file, queue, doing, force=force, on_task=reporter.add)
+        done = dumping.load(loaded, file, queue, doing, force=force, on_task=reporter.add)
         entry.conclude(
             Result(Outcome.DONE, f"Published {counted(done.now, 'message')} to queue {done.queue}.")
         )
@@ -153,9 +148,6 @@ def remove(
     Examples:
       clusterkit queue remove cpu --to compute
     """
-    from clusterkit.ops.queues import removal
-    from clusterkit.ops.state.lock import cluster_lock
-
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: remove queue {queue}"
     with cluster_lock(loaded), single_phase(title, "Move") as doing:

@@ -1,21 +1,15 @@
 """Records a command that acts on tasks, in the audit log and in the history of each task."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote.actions import recorded
 from clusterkit.runtime.monitor.history.acts import Reporter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.audit import AuditEntry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.audit import AuditEntry
 
 
 @contextlib.contextmanager

@@ -1,10 +1,9 @@
 """Selects, confirms and reports the tasks of ``clusterkit task revoke``."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+lazy from redis import Redis
 
 from clusterkit.ops.cli.console import (
     confirm_action,
@@ -23,11 +22,7 @@ from clusterkit.runtime.monitor import job_progress, revoking, task_ids
 from clusterkit.runtime.monitor.history.tasks import Task
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from redis import Redis
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def run(

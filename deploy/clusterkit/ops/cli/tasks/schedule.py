@@ -1,7 +1,5 @@
 """The ``clusterkit schedule`` commands, which list periodic tasks and run one now."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer
@@ -12,6 +10,11 @@ from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_de
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.remote.actions import recorded
+lazy from clusterkit.runtime.monitor import timetable
+lazy from clusterkit.runtime.monitor.queues.dead_message import readable
+lazy from clusterkit.runtime.monitor.timetable import read, relative
 
 commands = command_group("List periodic tasks, and run one now.")
 
@@ -24,10 +27,6 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     Examples:
       clusterkit schedule list
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.monitor.queues.dead_message import readable
-    from clusterkit.runtime.monitor.timetable import read, relative
-
     with session.store(load_deployed(cluster, containers=True)) as store:
         schedule = read(store)
     if as_json:
@@ -68,10 +67,6 @@ def run(
     Examples:
       clusterkit schedule run echo-every-minute
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.ops.remote.actions import recorded
-    from clusterkit.runtime.monitor import timetable
-
     loaded = load_deployed(cluster, containers=True)
     with recorded(loaded, "run", entry) as action, session.store(loaded) as store:
         task_id = timetable.run(store, entry)

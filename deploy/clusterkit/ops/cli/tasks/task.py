@@ -1,11 +1,9 @@
 """The ``clusterkit task`` commands, which find, list, show and revoke tasks."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from rich.text import Text
@@ -20,9 +18,11 @@ from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import task_ids
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.task_listing import Description, Member, Progress
+lazy from clusterkit.ops.cli.tasks import revoking
+lazy from clusterkit.ops.remote import pages, session
+lazy from clusterkit.runtime.contract.task_listing import Description, Member, Progress
+lazy from clusterkit.runtime.monitor import task_info, timetable
+lazy from clusterkit.runtime.monitor.queues import running
 
 #: The members listed of a group.
 _LISTED = 10
@@ -73,9 +73,6 @@ def search(
       clusterkit task search --release 5b1f0c2a9b7d --state succeeded
       clusterkit task search TimeoutError --since 12h --json | jq -r '.tasks[].id'
     """
-    from clusterkit.ops.remote import pages
-    from clusterkit.runtime.monitor import task_info, timetable
-
     loaded = load_deployed(cluster, containers=True)
     filters = _filters(
         search=text, state=state, name=task, queue=queue, job=job, release=release, since=since, until=until
@@ -138,8 +135,6 @@ def revoke(
       clusterkit task revoke --job prices
       clusterkit task revoke --task shop.remind --search ann@example.org --state delayed --yes
     """
-    from clusterkit.ops.cli.tasks import revoking
-
     filters = _filters(
         search=search, state=state, name=task, queue=queue, job=job, release=release, since=since, until=until
     )
@@ -167,9 +162,6 @@ def list_running(
       clusterkit task list
       clusterkit task list --json | jq '.tasks[] | select(.seconds > 600)'
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.monitor.queues import running
-
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
         found = running.read(session.operator_app(loaded), store)
@@ -215,9 +207,6 @@ def stack(
       clusterkit task stack 1adc7e9e-5b0c
       clusterkit task stack 1adc7e9e-5b0c --seconds 10 --out task.speedscope.json
     """
-    from clusterkit.ops.remote import session
-    from clusterkit.runtime.monitor.queues import running
-
     if out and not seconds:
         raise BadInputError("--out needs samples", next_step="add --seconds 10")
     if out and not os.access(out if out.exists() else out.parent, os.W_OK):
@@ -263,8 +252,6 @@ def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json 
     Examples:
       clusterkit task show 1adc7e9e-5b0c-4a3e-9d57-0c1f6b2a8e44
     """
-    from clusterkit.ops.remote import session
-
     task = session.describe_task(load_deployed(cluster, containers=True), readable(task_id))
     if as_json:
         print_json(task)
@@ -278,9 +265,7 @@ def _progress(progress: Progress) -> str:
 
 
 def _line(prefix: str, state: str, *words: str | None, label: str = "", mark: str = "") -> None:
-    from clusterkit.runtime.monitor.task_info import sign
-
-    symbol, colour = sign(state, label)
+    symbol, colour = task_info.sign(state, label)
     badge = f"{symbol} {readable(word(label or state))}  "
     text = "  ".join(readable(part) for part in words if part)
     stdout.print(Text.assemble(prefix, (badge, colour), text, (mark, "bold")), soft_wrap=True)

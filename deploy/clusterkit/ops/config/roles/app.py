@@ -1,12 +1,11 @@
 """What the services that run the user's app have in common: worker nodes and the scheduler."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.config.roles.shapes import fingerprint
+from clusterkit.ops.config.roles.shapes import File, Service, fingerprint
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
@@ -14,14 +13,9 @@ from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
 from clusterkit.runtime.core.config import app_setup
 from clusterkit.runtime.release import environment
 from clusterkit.runtime.release.checks import review
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.roles.shapes import File, Service
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Starts a worker node or the scheduler. Celery's options follow.
 RUN: Final = "clusterkit-worker run"

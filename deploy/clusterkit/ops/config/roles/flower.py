@@ -1,26 +1,30 @@
 """Data of the role `flower`: Flower with its logins, and the metrics exporter."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
+
+lazy from markdown_it import MarkdownIt
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.config import cluster_files, sizes
-from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
+from clusterkit.ops.config.roles.shapes import (
+    File,
+    Service,
+    ServiceSet,
+    fingerprint,
+    render,
+    service_set,
+    static_file,
+)
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract import logins
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.monitor.receivers import PORT_VARIABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.roles.shapes import File, Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The services of each `monitors` host.
 SERVICES: Final = ("metrics", "flower")
@@ -34,8 +38,6 @@ def _port(cluster: Cluster) -> int:
 
 def _guide() -> str:
     """Return the guide to the pages in HTML, without the pictures and links, whose targets hosts lack."""
-    from markdown_it import MarkdownIt  # noqa: PLC0415 - most commands render nothing
-
     text = (resources.DOCS / "howto" / "pages.md").read_text(encoding="utf-8")
     return re.sub(r"<p><img [^>]*></p>|<img [^>]*>|</?a\b[^>]*>", "", MarkdownIt("js-default").render(text))
 

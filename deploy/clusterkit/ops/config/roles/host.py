@@ -1,15 +1,11 @@
 """Data of the role `host`: the cluster's home, /etc/hosts, the firewall rules and needrestart's settings."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.config import network
-
-if TYPE_CHECKING:
-    from clusterkit.ops.config.roles.shapes import Directory, File
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.config.roles.shapes import Directory, File
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.pki import Pki
 
 _NEEDRESTART: Final = """\
 # Written by the role `host`. needrestart lists these units, but must not restart them: it checks no quorum.

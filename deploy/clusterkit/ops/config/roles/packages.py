@@ -1,13 +1,9 @@
 """Data of the role `packages`: the Debian packages that each host needs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusterkit.ops.config import host_requirements
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def entries(cluster: Cluster, broker_bundle: str) -> dict[str, dict[str, Any]]:

@@ -1,15 +1,10 @@
 """Data of the role `preflight`: the arguments of the module `preflight_host`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.config import broker_packages, host_requirements
 from clusterkit.ops.config.roles import worker
-from clusterkit.ops.inventory.model import UPSTREAM
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+from clusterkit.ops.inventory.model import UPSTREAM, Cluster
 
 #: Seconds by which a host's clock may differ from the control machine's.
 _CLOCK_TOLERANCE: Final = 30

@@ -1,21 +1,15 @@
 """Data of the role `prometheus`: Prometheus and Alertmanager on each `monitors` host."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from clusterkit.ops.config import monitoring, sizes
 from clusterkit.ops.config.monitoring import TEMPLATES
 from clusterkit.ops.config.roles import proxy
-from clusterkit.ops.config.roles.shapes import service_set
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.roles.shapes import Directory, File, Service
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+from clusterkit.ops.config.roles.shapes import Directory, File, Service, service_set
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _USER: Final = "clusterkit-prometheus"
 

@@ -1,19 +1,22 @@
 """Data of the role `proxy`: nginx, which adds TLS and security headers to Flower and Prometheus."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from clusterkit.ops.config.roles.shapes import certificates, files_in, render, service_set
+from clusterkit.ops.config.roles.shapes import (
+    Directory,
+    File,
+    Service,
+    certificates,
+    files_in,
+    render,
+    service_set,
+)
 from clusterkit.ops.config.servers import Servers
-
-if TYPE_CHECKING:
-    from clusterkit.ops.config.roles.shapes import Directory, File, Service
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
-    from clusterkit.ops.state.credentials.pki import Pki
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
+lazy from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 USER: Final = "clusterkit-proxy"
 _NGINX: Final = "/usr/sbin/nginx -e stderr"

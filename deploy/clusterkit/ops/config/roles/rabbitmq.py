@@ -3,28 +3,22 @@
 The role compares the nodes with each other, so it runs on all brokers or on none.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.config import client_certificates, sizes, topology
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.inventory.model import server_settings
+from clusterkit.ops.inventory.model import Cluster, server_settings
 from clusterkit.ops.state.records.servers import SYSTEM_PATHS
 from clusterkit.runtime.contract import broker_phase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.pki import Pki
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
+lazy from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _COMMANDS: Final = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-queues", "rabbitmq-upgrade")
 _HEALER: Final = ("heal", "broker_phase", "capabilities", "durable", "quorum_members", "rabbitmq_api")

@@ -1,18 +1,13 @@
 """Data of the role `release`: the build that each host installs, and how the host imports the app."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
+lazy from pathlib import Path
 
 from clusterkit.runtime.release.environment import packed
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.config.roles.app import App
+lazy from clusterkit.ops.config.roles.app import App
 
 #: Stands for the default queue, so that a host's cached manifest stays valid when that queue changes.
 _DEFAULT_QUEUE: Final = "(default)"

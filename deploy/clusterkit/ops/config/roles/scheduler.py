@@ -1,18 +1,12 @@
 """Data of the role `scheduler`: Celery beat."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from clusterkit.ops.config.roles.app import RUN
+from clusterkit.ops.config.roles.app import RUN, App
 from clusterkit.ops.config.roles.app import node_file as common_file
-from clusterkit.ops.config.roles.shapes import service_set
-
-if TYPE_CHECKING:
-    from clusterkit.ops.config.roles.app import App
-    from clusterkit.ops.config.roles.shapes import Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.node_file import NodeFile
+from clusterkit.ops.config.roles.shapes import Service, ServiceSet, service_set
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.node_file import NodeFile
 
 
 def entries(app: App) -> dict[str, dict[str, Any]]:

@@ -4,26 +4,21 @@ The options are described in `clusterkit_service_options.py` and `clusterkit_fil
 `ansible/plugins/module_utils`.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
+from typing import Any, Final, Required, TypedDict
+lazy from collections.abc import Mapping, Sequence
+
+lazy import jinja2
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    import jinja2
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.pki import Pki
 
 #: Precedes the operator's lines at the end of a server's configuration file.
 _HEADING: Final = "# From the inventory."
@@ -171,8 +166,6 @@ def static_file(role: str, name: str) -> str:
 
 @functools.cache
 def _templates(role: str) -> jinja2.Environment:
-    import jinja2  # noqa: PLC0415 - most commands render nothing
-
     environment = jinja2.Environment(  # noqa: S701 - configuration files, not HTML
         loader=jinja2.FileSystemLoader(resources.KIT / "ansible" / "roles" / role / "templates"),
         undefined=jinja2.StrictUndefined,

@@ -8,28 +8,22 @@ already replace a server's data. No start runs `valkey-check-aof --fix`, because
 at damage in its middle.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping, Sequence
 
 from clusterkit.ops.config import result_acl, sizes
 from clusterkit.ops.config.roles import shapes
-from clusterkit.ops.inventory.model import server_settings
+from clusterkit.ops.inventory.model import Cluster, server_settings
 from clusterkit.ops.state.records import servers
 from clusterkit.runtime.contract.cluster_file import replicas_for_majority
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.pki import Pki
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
+lazy from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The name under which the Sentinels monitor the master.
 _MASTER_NAME: Final = "results"

@@ -1,29 +1,21 @@
 """Data of the role `worker`: one service per worker node, the nodes' sizes, and release hooks."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
+lazy from collections.abc import Mapping
 
-from clusterkit.ops.config.roles.app import RUN
+from clusterkit.ops.config.roles.app import RUN, App
 from clusterkit.ops.config.roles.app import node_file as common_file
-from clusterkit.ops.config.roles.shapes import service_set
+from clusterkit.ops.config.roles.shapes import Directory, File, Service, service_set
 from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
-from clusterkit.ops.inventory.model import server_settings
+from clusterkit.ops.inventory.model import Cluster, WorkerNode, server_settings
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
 from clusterkit.runtime.core.config import profiles
 from clusterkit.runtime.release.checks.review import kibibytes
 from clusterkit.runtime.util import watchdog
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.config.roles.app import App
-    from clusterkit.ops.config.roles.shapes import Directory, File, Service
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.runtime.contract.node_file import NodeFile, NodeSettings
+lazy from clusterkit.runtime.contract.node_file import NodeFile, NodeSettings
 
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.

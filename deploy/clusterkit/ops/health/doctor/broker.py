@@ -1,11 +1,10 @@
 """Diagnostic rules that check RabbitMQ's limits and permissions."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from datetime import UTC, date, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.config import advisories, broker_versions
 from clusterkit.ops.health import problems, queue_problems
@@ -15,11 +14,7 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.catalogue import Finding, Severity, brokers, queues
 from clusterkit.runtime.remedies import Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.facts import Facts
 
 #: Warn when free disk space is below this multiple of RabbitMQ's `disk_free_limit`.
 _DISK_FACTOR: Final = 2

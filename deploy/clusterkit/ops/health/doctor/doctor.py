@@ -1,9 +1,8 @@
 """Run all diagnostic rules against a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
@@ -17,14 +16,10 @@ from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.ops.state.records import configurations
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.catalogue import Finding, Severity
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster
-
-    _Preflight = Callable[[], dict[str, HostFacts] | None]
+type _Preflight = Callable[[], dict[str, HostFacts] | None]
 
 RULES: Final = tuple(sorted(rules.RULES, key=lambda rule: (list(Severity).index(rule.severity), rule.name)))
 

@@ -1,9 +1,8 @@
 """Diagnostic rules for the result store, the schedule, backups, drift and single points of failure."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.config import monitoring
 from clusterkit.ops.config.problem_setup import setup_of
@@ -12,12 +11,8 @@ from clusterkit.ops.health.status import observations
 from clusterkit.runtime.monitor.catalogue import Finding, Severity, service_checks, store_capacity, tasks
 from clusterkit.runtime.monitor.catalogue.hosts import service_edited
 from clusterkit.runtime.remedies import Edit, Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.health.facts import Facts
-    from clusterkit.ops.inventory.model import Group
+lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.inventory.model import Group
 
 _CHECKS: Final = "docs/howto/existing-servers.md#what-is-checked"
 _STORE_SIZE: Final = "docs/howto/sizing.md#the-size-of-the-result-store"
@@ -25,7 +20,9 @@ _STORE_SIZE: Final = "docs/howto/sizing.md#the-size-of-the-result-store"
 _BUILTIN_PREFIX: Final = "celery."
 #: Number of brokers or result store hosts needed to survive the loss of one.
 _REPLICAS: Final = 3
-_STORED_DATA: Final[dict[Group, str]] = {"brokers": "queued tasks", "results": "results and schedule entries"}
+_STORED_DATA: Final[frozendict[Group, str]] = frozendict(
+    {"brokers": "queued tasks", "results": "results and schedule entries"}
+)
 
 
 @rule(Severity.DANGER, _CHECKS)

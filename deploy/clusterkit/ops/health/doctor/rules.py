@@ -3,19 +3,14 @@
 The status does not evaluate them. A risk that is also a problem takes its condition from that entry.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterable
 
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.status import observations
 from clusterkit.runtime.monitor import catalogue
 from clusterkit.runtime.monitor.catalogue.model import Area, Entry
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from clusterkit.runtime.monitor.catalogue import Finding, Severity
+lazy from clusterkit.runtime.monitor.catalogue import Finding, Severity
 
 #: Fraction of a limit above which a rule warns, while there is still time to act.
 NEARLY: Final = 0.8

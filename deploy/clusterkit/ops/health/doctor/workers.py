@@ -1,14 +1,13 @@
 """Diagnostic rules that check worker nodes: time limits, prefetching and differences from the inventory."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.config import routes, topology
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.status import observations
-from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
+from clusterkit.ops.inventory.model import STOP_MARGIN, Cluster, Sizes
 from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical
@@ -19,12 +18,7 @@ from clusterkit.runtime.monitor.catalogue import Finding, Severity
 from clusterkit.runtime.monitor.catalogue.store_capacity import is_full
 from clusterkit.runtime.monitor.catalogue.workers import stop_stray
 from clusterkit.runtime.remedies import Edit, Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.health.facts import Facts, Worker
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.health.facts import Facts, Worker
 
 #: A node's prefetched tasks count as blocked once all its running tasks are this many seconds old.
 _LONG: Final = 10

@@ -3,13 +3,12 @@
 Patterns are matched here, because the queues may not exist yet, and their statistics are up to 5 s old.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterable, Iterator, Mapping
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.health import problems
@@ -17,14 +16,10 @@ from clusterkit.ops.health.preflight.report import Check, Need, Report, Verdict
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, UNLIMITED_DELIVERIES
 from clusterkit.runtime.monitor.queues.health import list_names
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.management import Broker, Queue
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Broker, Queue
-
-Policy = dict[str, Any]
+type Policy = dict[str, Any]
 
 #: Policy keys that neither remove, refuse nor reroute a message.
 _HARMLESS: Final = re.compile(

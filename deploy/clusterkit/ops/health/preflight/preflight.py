@@ -1,9 +1,8 @@
 """Check a cluster's broker and result store before the app is deployed."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 from celery import Celery
 from redis.exceptions import RedisError
@@ -17,11 +16,7 @@ from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.core.config import capabilities
 from clusterkit.runtime.core.store.connection import describe_store, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.ops.config.servers import Servers
+lazy from clusterkit.ops.config.servers import Servers
 
 #: Seconds for each request.
 _TIMEOUT: Final = 30.0

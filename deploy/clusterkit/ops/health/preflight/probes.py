@@ -1,14 +1,14 @@
 """Test the broker's behaviour with temporary queues, which need neither a deployment nor a worker."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
 
 from amqp import Message
 from amqp.exceptions import AMQPError, MessageNacked
+lazy from kombu import Connection
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.health.preflight.report import Check, Verdict
@@ -17,17 +17,11 @@ from clusterkit.runtime.contract.size_limits import CONSUMERS_PER_CHANNEL
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS, last_death
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kombu import Connection
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.management import Broker
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.management import Broker
 
 #: The verdict, what was observed, and the fix.
-_Result = tuple[Verdict, str, str]
+type _Result = tuple[Verdict, str, str]
 
 #: Seconds to wait for each reply of the broker, and for a probe to arrive.
 TIMEOUT = 60.0

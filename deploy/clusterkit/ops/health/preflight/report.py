@@ -1,7 +1,5 @@
 """The outcome of checking the broker and the result store."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any

@@ -1,23 +1,17 @@
 """Check the result store with `INFO` and ordinary commands where possible: providers deny `CONFIG`."""
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 from redis.exceptions import NoPermissionError, OutOfMemoryError, ResponseError
+lazy from redis import Redis
 
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.preflight.report import Check, Report, Verdict
 from clusterkit.runtime.contract.store_keys import OWN_PREFIXES, RESULT_PREFIXES, WRITE_TEST
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from redis import Redis
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Never written. They hash to different slots, as the keys of a chord do.
 _KEYS: Final = (f"{WRITE_TEST}:a", f"{WRITE_TEST}:b")

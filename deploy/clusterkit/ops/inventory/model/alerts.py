@@ -1,7 +1,5 @@
 """Receivers of Prometheus alerts."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, Literal
 

@@ -1,13 +1,12 @@
 """Validation and parsing of the settings `app_source` and `dependency_overrides`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from urllib.parse import parse_qs, urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field
+lazy from packaging.requirements import InvalidRequirement, Requirement
 
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -53,8 +52,6 @@ def checked_source(source: str) -> str:
 
 
 def _requirement(value: str) -> str:
-    from packaging.requirements import InvalidRequirement, Requirement  # noqa: PLC0415 - rarely needed
-
     if re.search(r"https?://[^/\s]*@", value):
         raise ValueError("must not contain credentials. Use a git credential helper or ~/.netrc")
     try:

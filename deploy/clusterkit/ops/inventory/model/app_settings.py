@@ -1,17 +1,13 @@
 """The app's own Celery settings, as the defaults of the keys that an inventory leaves out."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from pydantic import Field, NonNegativeInt, PositiveInt
 
 from clusterkit.ops.inventory.model.fields import Size
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime.release.checks.review import PREFORK_KEYS, batch
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model.workers import WorkerNode
+lazy from clusterkit.ops.inventory.model.workers import WorkerNode
 
 #: In the state directory: the `AppSettings` of the last deployments, as a JSON list, oldest first.
 APP_SETTINGS_FILE: Final = "app-settings.json"

@@ -1,7 +1,5 @@
 """The `canary` settings: how a rollout checks new worker nodes before it stops the old ones."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from clusterkit.ops.inventory.strict import Model

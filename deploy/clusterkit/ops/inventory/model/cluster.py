@@ -1,12 +1,11 @@
 """A validated cluster: settings, hosts and the values derived from them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+lazy from collections.abc import Iterable
 
 from pydantic import Field
 
@@ -20,11 +19,7 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, NODE, SCAL
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.release.checks.review import batch
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.ops.inventory.model.workers import WorkerNode
+lazy from clusterkit.ops.inventory.model.workers import WorkerNode
 
 Group = Literal["brokers", "results", "workers", "schedulers", "monitors"]
 GROUPS: Final[tuple[Group, ...]] = get_args(Group)

@@ -3,8 +3,6 @@
 A malformed URL may have its password anywhere, so no error quotes any part of a URL.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
@@ -17,7 +15,7 @@ from clusterkit.ops.inventory.app_variables import SecretSource
 GUIDE: Final = "docs/howto/existing-servers.md"
 ServerGroup = Literal["brokers", "results"]
 #: The key that replaces each host group.
-URL_KEYS: Final[dict[ServerGroup, str]] = {"brokers": "broker_url", "results": "result_url"}
+URL_KEYS: Final[frozendict[ServerGroup, str]] = frozendict({"brokers": "broker_url", "results": "result_url"})
 #: Key -> the key that it requires.
 DEPENDENT_KEYS: Final = {
     "broker_api_url": "broker_url",
@@ -25,13 +23,15 @@ DEPENDENT_KEYS: Final = {
     "result_ca_file": "result_url",
 }
 #: Key -> an example, and the default port of each scheme.
-_FORMS: Final = {
-    "broker_url": ("amqps://USER:PASSWORD@HOST:5671/VHOST", {"amqps": 5671, "amqp": 5672}),
-    "broker_api_url": ("https://HOST:15671", {"https": 443, "http": 80}),
-    "result_url": ("rediss://USER:PASSWORD@HOST:6379/DATABASE", {"rediss": 6379, "redis": 6379}),
-}
+_FORMS: Final = frozendict(
+    {
+        "broker_url": ("amqps://USER:PASSWORD@HOST:5671/VHOST", {"amqps": 5671, "amqp": 5672}),
+        "broker_api_url": ("https://HOST:15671", {"https": 443, "http": 80}),
+        "result_url": ("rediss://USER:PASSWORD@HOST:6379/DATABASE", {"rediss": 6379, "redis": 6379}),
+    }
+)
 KEYS: Final = tuple(_FORMS)
-_ALIASES: Final = {"valkey": "redis", "valkeys": "rediss", "pyamqp": "amqp"}
+_ALIASES: Final = frozendict({"valkey": "redis", "valkeys": "rediss", "pyamqp": "amqp"})
 
 
 @dataclass(frozen=True)

@@ -1,11 +1,10 @@
 """Validated field types shared by the inventory models."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 from urllib.parse import urlsplit
+lazy from collections.abc import Iterable
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -13,9 +12,7 @@ from clusterkit.ops.inventory import app_requirements
 from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+lazy from clusterkit.runtime.release.checks import rules
 
 #: The Python versions that an app can run on, oldest first.
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
@@ -76,8 +73,6 @@ def overlap(name: str, others: Iterable[str]) -> str:
 
 
 def _finding(value: str) -> str:
-    from clusterkit.runtime.release.checks import rules  # noqa: PLC0415 - most commands do not need them
-
     known = {rule.id: rule for rule in rules.every()}
     if value not in known:
         acceptable = sorted(name for name, rule in known.items() if rule.acceptable)

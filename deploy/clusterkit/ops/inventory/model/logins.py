@@ -1,7 +1,5 @@
 """The people who may use Flower."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The cluster's TCP ports and their defaults."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Producers and their permissions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import Field

@@ -4,19 +4,15 @@ Only settings that clusterkit depends on are refused here. The server itself jud
 deployment writes them: see the Ansible module `server_trial`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from collections.abc import Iterator, Mapping
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from clusterkit.ops.inventory.strict import none_as_empty
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 _MANAGED: Final = "clusterkit manages the service's process, files and log"
 
@@ -81,17 +77,23 @@ Value = str | int | float | bool
 
 _TOO_FEW: Final = "workers and producers would be refused"
 #: Patterns of names -> the lowest and highest value that keep a safeguard, and what happens otherwise.
-_RANGES: Final[dict[str, tuple[str, str, str]]] = {
-    # 50MB is RabbitMQ's own default.
-    "disk_free_limit.absolute": ("50MB", "infinity", "a full disk would crash the broker"),
-    "disk_free_limit.relative": ("0.01", "infinity", "a full disk would crash the broker"),
-    "vm_memory_high_watermark.relative": ("0.01", "0.9", "it must block publishers before memory runs out"),
-    "channel_max consumer_max_per_channel": ("32", "infinity", _TOO_FEW),
-    "*connection_max channel_max_per_node default_limits.*.max_*": ("100", "infinity", _TOO_FEW),
-    "auto-aof-rewrite-percentage": ("1", "1000", "the store's log would grow until the disk is full"),
-    "maxclients": ("100", "infinity", _TOO_FEW),
-    "RestartSec RestartMaxDelaySec": ("0", "5min", "a crashed node would stay down"),
-}
+_RANGES: Final[frozendict[str, tuple[str, str, str]]] = frozendict(
+    {
+        # 50MB is RabbitMQ's own default.
+        "disk_free_limit.absolute": ("50MB", "infinity", "a full disk would crash the broker"),
+        "disk_free_limit.relative": ("0.01", "infinity", "a full disk would crash the broker"),
+        "vm_memory_high_watermark.relative": (
+            "0.01",
+            "0.9",
+            "it must block publishers before memory runs out",
+        ),
+        "channel_max consumer_max_per_channel": ("32", "infinity", _TOO_FEW),
+        "*connection_max channel_max_per_node default_limits.*.max_*": ("100", "infinity", _TOO_FEW),
+        "auto-aof-rewrite-percentage": ("1", "1000", "the store's log would grow until the disk is full"),
+        "maxclients": ("100", "infinity", _TOO_FEW),
+        "RestartSec RestartMaxDelaySec": ("0", "5min", "a crashed node would stay down"),
+    }
+)
 #: The units of RabbitMQ's sizes, in bytes, and of systemd's time spans, in seconds, by their first letters.
 _UNITS: Final = {
     "kB": 1e3,

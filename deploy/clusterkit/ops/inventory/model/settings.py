@@ -1,7 +1,5 @@
 """The top-level settings of an inventory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 

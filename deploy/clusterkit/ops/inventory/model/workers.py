@@ -1,7 +1,5 @@
 """Inventory models for queues, their tuning presets (profiles) and the worker nodes that consume them."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final, Literal, Self, get_args
 
@@ -101,14 +99,16 @@ class AutoConcurrency(Model):
 
 #: Prefork: one process per core. Threads: five per core, the default of ThreadPoolExecutor in Python 3.5
 #: to 3.7. Coroutines and greenlets are I/O-bound, so their number does not depend on the cores.
-AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
-    "prefork": AutoConcurrency(per_core=1, plus=0),
-    "threads": AutoConcurrency(per_core=5, plus=0),
-    "asyncio": AutoConcurrency(per_core=0, plus=100),
-    "gevent": AutoConcurrency(per_core=0, plus=100),
-    "eventlet": AutoConcurrency(per_core=0, plus=100),
-    "solo": AutoConcurrency(per_core=0, plus=1),
-}
+AUTO_CONCURRENCY: Final[frozendict[Pool, AutoConcurrency]] = frozendict(
+    {
+        "prefork": AutoConcurrency(per_core=1, plus=0),
+        "threads": AutoConcurrency(per_core=5, plus=0),
+        "asyncio": AutoConcurrency(per_core=0, plus=100),
+        "gevent": AutoConcurrency(per_core=0, plus=100),
+        "eventlet": AutoConcurrency(per_core=0, plus=100),
+        "solo": AutoConcurrency(per_core=0, plus=1),
+    }
+)
 
 #: Seconds for which a node without a time limit may hold a message. A policy cannot turn RabbitMQ's consumer
 #: timeout off. In milliseconds, this fits a signed 32-bit integer.

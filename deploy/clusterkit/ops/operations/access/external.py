@@ -1,8 +1,6 @@
 """Export the files from which an external node starts."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from clusterkit.ops.config import cluster_files, worker_examples
 from clusterkit.ops.config.roles import scheduler, worker
@@ -14,11 +12,7 @@ from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
 
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:

@@ -1,19 +1,13 @@
 """Replace the password of one of Flower's logins."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from rich.console import Console
 
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def rotate(cluster: Cluster, name: str, console: Console) -> bool:

@@ -1,10 +1,7 @@
 """Export a producer's connection files for use on another machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from amqp.exceptions import AccessRefused
 
@@ -17,9 +14,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import StoreLoginError
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError, NoClusterError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster, Producer
+lazy from clusterkit.ops.inventory.model import Cluster, Producer
 
 
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:

@@ -5,11 +5,12 @@ Whatever an export contains is replaced in two steps. The first adds the new sec
 evidence of which export, and so which CAs, it has.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection, Iterator
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses, cluster_files, sizes
@@ -24,17 +25,11 @@ from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, pki, secrets
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-
-    #: Returns the playbook's variables.
-    _Variables = Callable[[Credentials], dict[str, Any]]
+#: Returns the playbook's variables.
+type _Variables = Callable[[Credentials], dict[str, Any]]
 
 _ALERTMANAGER: Final = "alertmanager"
 

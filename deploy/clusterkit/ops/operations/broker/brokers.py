@@ -7,10 +7,11 @@ An upgrade takes only the steps that RabbitMQ supports. Hosts keep no apt source
 upgrade` would skip these checks.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from pathlib import Path
+
+lazy from rich.console import Console
 
 from clusterkit.ops.build import bundle
 from clusterkit.ops.common.errors import PreflightError
@@ -22,14 +23,8 @@ from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records.servers import Servers
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rich.console import Console
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds to wait, for each node, until it is safe to stop it.
 GATE_TIMEOUT: Final = 120

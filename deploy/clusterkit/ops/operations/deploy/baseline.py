@@ -5,15 +5,15 @@ host, and the final state of the hosts and the broker. The next run skips a role
 the same and the host still has that state. Any doubt makes the role run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
 import subprocess
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+lazy from collections.abc import Iterable, Mapping
+lazy from pathlib import Path
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common import durable, resources
@@ -23,21 +23,15 @@ from clusterkit.ops.health import services
 from clusterkit.ops.health.models import RETIRING, Drift, Hosts
 from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.playbook import Task
+from clusterkit.ops.remote.playbook import Outcome, Plays, Task
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.sharing import shared, snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.playbook import Outcome, Plays
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _PHASE: Final = "Changes since the last run"
 #: Definition sections that clusterkit manages exclusively, so any other entry is a manual change.
@@ -48,9 +42,9 @@ _COMMANDS: Final = 10_000
 _CLUSTERED: Final = ("rabbitmq", "valkey")
 
 #: Host -> lines of the form `subject: state`.
-State = dict[str, list[str]]
+type State = dict[str, list[str]]
 #: Role -> host -> the digest of the data that the role applies there.
-Digests = dict[str, dict[str, str]]
+type Digests = dict[str, dict[str, str]]
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,5 @@
 """Report how an app would behave on a cluster, by starting it on this machine. No host is contacted."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -10,7 +8,11 @@ import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
+
+lazy from dotenv.parser import parse_stream
+lazy from rich.console import Console
 
 from clusterkit.ops.build import plain_folder, release, wheelhouse
 from clusterkit.ops.build.declared.services import Project
@@ -25,16 +27,10 @@ from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER, PROJECT_FOLDER
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.runtime.contract.manifest import Manifest
-    from clusterkit.runtime.release.checks.report import Report
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.runtime.release.checks.report import Report
 
 _IMPORT: Final = "Import"
 
@@ -118,8 +114,6 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
 
 def dotenv_only(cluster: Cluster, environment: AppEnvironment) -> list[str]:
     """Return the names of the variables that the app's `.env` files set, and that no service gets."""
-    from dotenv.parser import parse_stream  # noqa: PLC0415 - other commands import this module too
-
     paths = [cluster.root / Path(file).expanduser() for file in cluster.env_file]
     if cluster.app.kind not in {"git", "index", "wheel"}:
         paths += plain_folder.dotenv_paths(Path(cluster.app.location))

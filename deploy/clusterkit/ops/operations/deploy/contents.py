@@ -1,7 +1,5 @@
 """List and count what `cluster destroy` deletes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess
@@ -9,7 +7,9 @@ import threading
 import time
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES
 from clusterkit.ops.queues.transport import check_queue, connected
@@ -23,25 +23,22 @@ from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.dump_file import DROPPED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
 #: A description -> its count as text.
-Counts = dict[str, str]
+type Counts = dict[str, str]
 
 _UNKNOWN: Final = "unknown"
 #: Seconds to wait for all counts. SSH gives up a connection attempt after 25.
 _TIMEOUT: Final = 30
 #: The folders below a host's home with files that no deployment restores: their group, files and name.
-_FOLDERS: Final[dict[str, tuple[Group, str, str]]] = {
-    "worker/state": ("workers", "**/*", "files in the tasks' state folder"),
-    "scheduler/state": ("schedulers", "**/*", "files in the scheduler's state folder"),
-    f"flower/state/{DROPPED}": ("monitors", "*.jsonl", "files that undo a drop on a page"),
-}
+_FOLDERS: Final[frozendict[str, tuple[Group, str, str]]] = frozendict(
+    {
+        "worker/state": ("workers", "**/*", "files in the tasks' state folder"),
+        "scheduler/state": ("schedulers", "**/*", "files in the scheduler's state folder"),
+        f"flower/state/{DROPPED}": ("monitors", "*.jsonl", "files that undo a drop on a page"),
+    }
+)
 #: Prints the number of files for each pair of a folder and a pattern.
 _COUNT_FILES: Final = (
     "import pathlib\n"

@@ -1,9 +1,6 @@
 """Passwords and certificates for a deployment, and the JSON files with the clients' connection settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.config import addresses, cluster_files
@@ -11,11 +8,9 @@ from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state.credentials import keystore, pki, secrets
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.pki import Pki
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.pki import Pki
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 
 @dataclass(frozen=True)

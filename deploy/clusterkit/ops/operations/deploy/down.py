@@ -1,18 +1,12 @@
 """Stop or destroy a cluster."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from rich.console import Console
 
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import cluster_lock, erase_state, locked_progress
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def down(cluster: Cluster, console: Console) -> None:

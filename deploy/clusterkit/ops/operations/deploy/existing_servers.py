@@ -4,15 +4,16 @@ A marker in each names the cluster that owns it. clusterkit claims only an unuse
 nothing without its marker. All functions do nothing for a cluster with its own servers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import itertools
 import json
 from dataclasses import replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
+
+lazy from redis.exceptions import RedisError
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import cluster_files
@@ -26,13 +27,11 @@ from clusterkit.ops.state.credentials import existing, secrets, vault
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.store_keys import OWN_PREFIXES, OWNER, RESULT_PREFIXES
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.health.preflight import store
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.runtime.core.store.connection import store_client
 
 PHASE: Final = "Existing servers"
 #: Seconds.
@@ -163,17 +162,11 @@ def _vhost(servers: Servers) -> VirtualHost:
 
 @contextlib.contextmanager
 def _store(servers: Servers) -> Iterator[Any]:
-    from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
-
-    from clusterkit.runtime.core.store.connection import store_client  # noqa: PLC0415
-
     file = cluster_files.cluster_file(servers.cluster, servers.secrets, "operator")
     try:
         with contextlib.closing(store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)) as client:
             yield client
     except RedisError as error:
-        from clusterkit.ops.health.preflight import store  # noqa: PLC0415
-
         if store.is_sharded(error):
             store.SHARDED.refuse()
         raise ClusterUnreachableError(

@@ -4,29 +4,22 @@ The broker has other tenants, and the login may be only a `policymaker`. So, unl
 `rabbitmq_definitions`, this imports no definitions, and deletes only what it can tell is the cluster's.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.remote.definitions import identity, obsolete_bindings, title
-from clusterkit.ops.remote.management import ApiError
+from clusterkit.ops.remote.definitions import Definitions, identity, obsolete_bindings, title
+from clusterkit.ops.remote.management import ApiError, Broker
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.core.config.capabilities import fitted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.config.servers import Servers
-    from clusterkit.ops.remote.definitions import Definitions
-    from clusterkit.ops.remote.management import Broker
+lazy from clusterkit.ops.config.servers import Servers
 
 #: The exchange whose arguments name the virtual host's cluster. Declaring it again does not change them.
 MARKER: Final = "clusterkit.owner"

@@ -1,8 +1,6 @@
 """Build the extra variables that playbooks need in addition to the inventory."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.ops.build import helpers, release, servers
 from clusterkit.ops.config import broker_packages, footprint, operators, sizes
@@ -22,12 +20,10 @@ from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import session
-
-if TYPE_CHECKING:
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.flower_certificate import OwnCertificate
 
 #: The inventory groups whose hosts get the release.
 APP_GROUPS: Final = ("workers", "schedulers", "monitors")

@@ -4,21 +4,16 @@ A killed command, such as that of a cancelled CI job, can notify nobody. It ther
 result store, and renews a lease beside it. The record without the lease is the evidence.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.runtime.contract.counters import DEPLOYER, DEPLOYER_LEASE
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds between renewals, and of the lease, which outlasts a restart of the store.
 _INTERVAL: Final = 30

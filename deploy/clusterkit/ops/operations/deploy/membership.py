@@ -5,12 +5,13 @@ result store then pauses all queues for that host, because it would return with 
 deployment that reaches the host removes its old worker nodes, ends the pause and starts new nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
+lazy from collections.abc import Iterator, Mapping, Sequence
+
+lazy from redis.exceptions import RedisError
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.health import checks
@@ -24,12 +25,9 @@ from clusterkit.ops.state.records.deployed import Machine, Stamp
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.runtime.core.store.replication import wait_for_replicas
 
 _OPTION: Final = "--skip-unreachable"
 
@@ -166,10 +164,6 @@ def pause_skipped(cluster: Cluster, progress: Progress) -> None:
 
 
 def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequence[str]) -> None:
-    from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
-
-    from clusterkit.runtime.core.store.replication import wait_for_replicas  # noqa: PLC0415
-
     try:
         store = session.operator_app(cluster).backend.client
         for host, stamp in paused.items():  # also the earlier ones, in case the store has lost its data

@@ -1,23 +1,20 @@
 """The options and the result of a deployment."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any  # noqa: TID251
+lazy from pathlib import Path
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.state.records import targets
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records import releases
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.health.preflight.report import Report
     from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.timings import TaskRun
-    from clusterkit.ops.state.records import releases
     from clusterkit.ops.state.records.release_entry import Verdict
 
 

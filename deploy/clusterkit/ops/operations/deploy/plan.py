@@ -1,10 +1,11 @@
 """Predict what `cluster up` would change, by running its playbook in Ansible's check mode."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
+
+lazy from rich.console import Console
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, ReleaseError
@@ -29,15 +30,9 @@ from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
 from clusterkit.ops.state.records import configurations
 from clusterkit.ops.state.records.releases import Record
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.runtime.contract.manifest import Manifest
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.runtime.contract.manifest import Manifest
 
 _PACKAGES_NOT_CHECKED = "`rabbitmq_packages` was not checked; a new broker host installs RabbitMQ from there"
 

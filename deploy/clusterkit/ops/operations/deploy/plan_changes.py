@@ -1,20 +1,15 @@
 """Convert the results of Ansible's check mode into the list of changes that `cluster plan` prints."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, OTHER_DUE_EXCHANGE
 from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, due_queue
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.remote.playbook import Outcome, Step
+lazy from clusterkit.ops.config.host_requirements import HostFacts
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.playbook import Outcome, Step
 
 #: The plan has one line for these, not one for each of their bindings.
 _DELAY_ROUTE: Final = (DELAY_ENTRY, DELAY_EXCHANGE, DUE_EXCHANGE, OTHER_DUE_EXCHANGE, OTHER_DUE)
@@ -23,7 +18,7 @@ KINDS: Final = (
     *("host", "release", "hook", "variable", "broker", "result store", "worker node", "service", "queue"),
     *("broker user", "broker setting", "store setting", "certificate", "firewall", "package", "file", "step"),
 )
-_SERVERS: Final = {"rabbitmq": "broker", "valkey": "result store"}
+_SERVERS: Final = frozendict({"rabbitmq": "broker", "valkey": "result store"})
 #: A line of `changes` of the module `rabbitmq_definitions`.
 _DEFINITION: Final = re.compile(
     r"(.+?)(?: in \S+)? (is missing|is not in the definitions|has a different .+)"

@@ -1,12 +1,13 @@
 """The steps before any deployment: run preflight checks on the hosts and build the app's release."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import Collection, Mapping
+
+lazy from rich.console import Console
 
 from clusterkit.ops.build import release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
@@ -27,18 +28,11 @@ from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import host_ssh, snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from rich.console import Console
-
-    from clusterkit.ops.health.preflight.report import Report
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.variable_changes import VariableChanges
-    from clusterkit.ops.state.records.release_entry import How
-
+lazy from clusterkit.ops.health.preflight.report import Report
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.variable_changes import VariableChanges
+lazy from clusterkit.ops.state.records.release_entry import How
 
 PREFLIGHT = "Preflight"
 BUILD = "App release"

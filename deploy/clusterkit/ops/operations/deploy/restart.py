@@ -1,18 +1,12 @@
 """Restart services one at a time."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from rich.console import Console
 
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def restart(

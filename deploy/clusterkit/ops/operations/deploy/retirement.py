@@ -4,36 +4,37 @@ Data is deleted only on evidence that the cluster has it too. Otherwise it stays
 The tasks' own files and the journal always stay.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Mapping, Sequence
 
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
 #: The sets of services that a host loses with each group of the app, in the order in which they stop.
-SETS: Final[dict[Group, tuple[str, ...]]] = {
-    "schedulers": ("scheduler",),
-    "workers": ("workers",),
-    "monitors": ("flower", "proxy", "prometheus"),
-}
+SETS: Final[frozendict[Group, tuple[str, ...]]] = frozendict(
+    {
+        "schedulers": ("scheduler",),
+        "workers": ("workers",),
+        "monitors": ("flower", "proxy", "prometheus"),
+    }
+)
 #: By group: each folder in the cluster's home, and its entry that holds data. All other entries are deleted.
-_FOLDERS: Final[dict[Group, dict[str, str]]] = {
-    "schedulers": {"scheduler": "state"},
-    "workers": {"worker": "state"},
-    "monitors": {"flower": "state", "prometheus": "data", "alertmanager": "data"},
-}
+_FOLDERS: Final[frozendict[Group, dict[str, str]]] = frozendict(
+    {
+        "schedulers": {"scheduler": "state"},
+        "workers": {"worker": "state"},
+        "monitors": {"flower": "state", "prometheus": "data", "alertmanager": "data"},
+    }
+)
 #: By group: the paths in the cluster's home that hold no data. `hook` is left by an interrupted hook.
-_DATALESS: Final[dict[Group, tuple[str, ...]]] = {"workers": ("hook",), "monitors": ("proxy",)}
+_DATALESS: Final[frozendict[Group, tuple[str, ...]]] = frozendict(
+    {"workers": ("hook",), "monitors": ("proxy",)}
+)
 _STORE: Final = ("valkey", "bin/valkey-cli")
 _HISTORY, _METRICS = "flower/state/history.db", "prometheus/data"
 #: The tasks that were dropped on this monitor's pages. No other monitor has them.

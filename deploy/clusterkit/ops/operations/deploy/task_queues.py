@@ -3,10 +3,8 @@
 The broker's live state decides, because an earlier version of the inventory or of clusterkit has set it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
 from clusterkit.ops.common.errors import ReleaseError
@@ -16,11 +14,9 @@ from clusterkit.ops.operations.deploy import existing_servers, extra_vars, prepa
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import add_to_audit
 from clusterkit.runtime.core.config import capabilities
-
-if TYPE_CHECKING:
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.deploy.credentials import Credentials
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy.credentials import Credentials
 
 _TIMEOUT: Final = "consumer-timeout"
 _FILES: Final = ("/users.json", "/definitions.json")

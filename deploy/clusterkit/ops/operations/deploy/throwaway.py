@@ -1,7 +1,5 @@
 """A RabbitMQ and a Valkey on this machine, configured like a cluster's, that last for one command."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -12,7 +10,8 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 from clusterkit.ops.build import servers
 from clusterkit.ops.common.errors import PreflightError
@@ -23,13 +22,9 @@ from clusterkit.ops.inventory.model.cluster import GROUPS, Host
 from clusterkit.ops.inventory.model.ports import PORT_OFFSETS, Ports
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from clusterkit.ops.config.roles.shapes import Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.config.roles.shapes import Service, ServiceSet
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 HOST: Final = "localhost"
 POLL_INTERVAL: Final = 0.1

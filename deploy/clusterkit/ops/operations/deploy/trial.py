@@ -1,13 +1,15 @@
 """Start the roles of an app against throwaway servers. `runtime.release.trial` keeps tasks from running."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex
 import time
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
+
+lazy from celery import Celery
 
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.config.roles import scheduler, worker
@@ -21,18 +23,11 @@ from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.release import environment, trial
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from celery import Celery
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.config.roles.app import App
-    from clusterkit.ops.config.roles.shapes import Service
-    from clusterkit.ops.inventory.model import Cluster, Producer
-    from clusterkit.runtime.contract.replies import Stats
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.config.roles.app import App
+lazy from clusterkit.ops.config.roles.shapes import Service
+lazy from clusterkit.ops.inventory.model import Cluster, Producer
+lazy from clusterkit.runtime.contract.replies import Stats
 
 SERVERS: Final = "Throwaway servers"
 START: Final = "Start"

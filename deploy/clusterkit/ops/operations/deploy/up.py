@@ -3,14 +3,14 @@
 `release` and `rollback` run the same phases with a narrower scope (`release.commands`).
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
+lazy from collections.abc import Callable, Iterator
 
 from rich.markup import escape
+lazy from rich.console import Console
 
 from clusterkit.ops.build import bundle
 from clusterkit.ops.common.progress import Progress
@@ -24,7 +24,7 @@ from clusterkit.ops.operations.deploy import baseline, existing_servers, livenes
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.operations.deploy.options import Deployed, Options
 from clusterkit.ops.operations.release import rollout
-from clusterkit.ops.operations.release.order import order_of
+from clusterkit.ops.operations.release.order import Order, order_of
 from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
@@ -42,19 +42,12 @@ from clusterkit.ops.state.records import (
 from clusterkit.ops.state.records.configurations import Configuration
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rich.console import Console
-
-    from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.deploy.prepare import Prepared
-    from clusterkit.ops.operations.release.order import Order
-    from clusterkit.ops.remote.playbook import Plays
-    from clusterkit.ops.state.credentials.secrets import Secrets
-    from clusterkit.ops.state.records.release_entry import ReleaseEntry
+lazy from clusterkit.ops.health.probes import Probes
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy.prepare import Prepared
+lazy from clusterkit.ops.remote.playbook import Plays
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 __all__ = ["Deployed", "Deployment", "Options", "redeploy", "up"]
 

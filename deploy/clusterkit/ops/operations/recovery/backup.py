@@ -4,8 +4,6 @@ A backup is one encrypted file, without messages or results. During a restore, t
 data on disk is a copy of the inventory, written for validation to an owner-only directory under `.cluster`.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import enum
@@ -17,9 +15,12 @@ import time
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+lazy from collections.abc import Iterator, Mapping
 
 import redis.exceptions
+lazy from redis import Redis
+lazy from rich.console import Console
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common import durable
@@ -50,14 +51,9 @@ from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+lazy from clusterkit.ops.inventory.model import Cluster
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from redis import Redis
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.operations.deploy.up import Deployed
 
 #: A backup's `format` is this, a space and the version.
@@ -67,7 +63,7 @@ _STORE_TIMEOUT: Final = 5.0  # seconds
 #: The mode bits to back up, and the mode for a file without recorded bits (it may contain a password).
 _PERMISSIONS, _PRIVATE = 0o777, 0o600
 
-Files = dict[str, bytes]
+type Files = dict[str, bytes]
 
 
 @dataclass(frozen=True)

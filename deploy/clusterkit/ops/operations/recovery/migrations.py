@@ -1,13 +1,12 @@
 """Converts the JSON of an older backup, so that `backup` knows one format and today's inventory keys."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import io
 import json
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
 
 import yaml
 from ruamel.yaml import YAML
@@ -19,17 +18,16 @@ from clusterkit.ops.state.credentials import keystore, vault
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.release.checks import rules
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 #: Removed top-level keys, and what the user may have to do instead.
-_REMOVED: Final = {
-    "apps": "give each further app its own cluster, or a broker_url and result_url",
-    "autoscale": "let your platform scale external nodes (docs/howto/external-workers.md)",
-    "keep_db_connections": "use PgBouncer (docs/howto/frameworks.md#deploy-a-django-project)",
-    "logs": "let syslog-ng send the journal (docs/howto/operate.md#read-logs-and-traces)",
-    "outbox": "nothing publishes the tasks in the table clusterkit_outbox; use delay_on_commit",
-}
+_REMOVED: Final = frozendict(
+    {
+        "apps": "give each further app its own cluster, or a broker_url and result_url",
+        "autoscale": "let your platform scale external nodes (docs/howto/external-workers.md)",
+        "keep_db_connections": "use PgBouncer (docs/howto/frameworks.md#deploy-a-django-project)",
+        "logs": "let syslog-ng send the journal (docs/howto/operate.md#read-logs-and-traces)",
+        "outbox": "nothing publishes the tasks in the table clusterkit_outbox; use delay_on_commit",
+    }
+)
 
 
 def migrate(content: dict[str, Any], version: int, path: Path) -> list[str]:

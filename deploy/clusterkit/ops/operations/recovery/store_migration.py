@@ -4,15 +4,15 @@ Each value is read and written with the commands for its Redis type. DUMP and MI
 rejects dumps from a newer version, and the two servers may be unable to reach each other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Callable, Iterator
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
+lazy import redis
 
 from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
@@ -20,11 +20,6 @@ from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.store_keys import FATES, SCHEDULE
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    import redis
 
 _RESULT: Final = KeyValueStoreBackend.task_keyprefix
 _GROUP: Final = KeyValueStoreBackend.group_keyprefix

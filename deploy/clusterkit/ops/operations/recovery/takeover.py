@@ -5,11 +5,11 @@ All services restart, which closes connections that used an old password.
 The broker's users are changed with `rabbitmqctl`, because the HTTP API needs a login.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
@@ -28,11 +28,7 @@ from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.ops.state.records import configurations, takeover
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _PLAYBOOKS: Final = ("install", "down", "takeover", "up")
 

@@ -5,32 +5,26 @@ exists on a cluster of one host too. To stop a release, the handover only has to
 other nodes are asked too, because they may run the tasks that the new release sends.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Sequence
+
+lazy from celery import Celery
+lazy from kombu import Connection
 
 from clusterkit.ops.operations.release.canary_rule import STUCK
-from clusterkit.ops.operations.release.canary_runs import Comparison, listed, name_of
+from clusterkit.ops.operations.release.canary_runs import Comparison, Releases, Replies, listed, name_of
 from clusterkit.ops.remote import direct
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from celery import Celery
-    from kombu import Connection
-
-    from clusterkit.ops.inventory.model.canary import Canary
-    from clusterkit.ops.inventory.model.workers import WorkerNode
-    from clusterkit.ops.operations.release.canary_runs import Releases, Replies
-    from clusterkit.ops.remote.handover import Pair
-    from clusterkit.ops.state.records.release_entry import Verdict
+lazy from clusterkit.ops.inventory.model.canary import Canary
+lazy from clusterkit.ops.inventory.model.workers import WorkerNode
+lazy from clusterkit.ops.remote.handover import Pair
+lazy from clusterkit.ops.state.records.release_entry import Verdict
 
 #: Seconds between two looks.
 INTERVAL: Final = 1.0

@@ -27,20 +27,15 @@ host's fault. These rules follow:
 The limit of 1 % false alarms is proven only side by side. `test_canary_simulation.py` measures the rest.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from statistics import median
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Iterator, Sequence
 
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from clusterkit.ops.inventory.model.canary import Canary
+lazy from clusterkit.ops.inventory.model.canary import Canary
 
 #: The probability of stopping a release that is no worse than the old one, from which the thresholds follow.
 FALSE_ALARM: Final = 0.01
@@ -80,9 +75,9 @@ _WORSE, _WORSE_THAN_BEFORE = 1.25, 5
 #: The number of runs that were `started`, `succeeded` or `timed`, and that had each of the `OUTCOMES`.
 Runs = Counter[str]
 #: The worker node's name in the inventory or `BY_SENDER`, and the task's name.
-Key = tuple[str, str]
+type Key = tuple[str, str]
 #: The runs of the new release, and those of the old one.
-Look = dict[Key, tuple[Runs, Runs]]
+type Look = dict[Key, tuple[Runs, Runs]]
 
 
 class Sample(NamedTuple):

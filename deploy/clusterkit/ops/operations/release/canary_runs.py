@@ -1,11 +1,10 @@
 """Turn the worker nodes' replies into the runs that `canary_rule` compares, and describe the result."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from itertools import product
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from clusterkit.ops.operations.release.canary_rule import (
     BY_SENDER,
@@ -21,13 +20,9 @@ from clusterkit.ops.operations.release.canary_rule import (
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS, OTHER
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import Outcomes
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-
-    from clusterkit.ops.inventory.model.canary import Canary
-    from clusterkit.ops.remote.handover import Pair
-    from clusterkit.ops.state.records.release_entry import ReleaseEntry
+lazy from clusterkit.ops.inventory.model.canary import Canary
+lazy from clusterkit.ops.remote.handover import Pair
+lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 #: With fewer successes, the rule misses many releases that fail in a fifth of their runs.
 _FEW_RUNS: Final = 100
@@ -41,18 +36,20 @@ _NEW_FAILURES: Final = 2
 #: `_NEW_FAILURES` come first in 94% of the releases.
 _CLEARING_RUNS: Final = 20
 _MAX_LISTED: Final = 20
-_VERBS: Final = {
-    "failed": "failed",
-    "retried": "was retried",
-    "requeued": "crashed or was requeued",
-    "rejected": "was dead-lettered",
-    INCOMPATIBLE: "was unknown or did not take its arguments",
-    SLOW: "took longer than {:.3g} s",
-    STUCK: "did not finish within {:.0f} s",
-}
+_VERBS: Final = frozendict(
+    {
+        "failed": "failed",
+        "retried": "was retried",
+        "requeued": "crashed or was requeued",
+        "rejected": "was dead-lettered",
+        INCOMPATIBLE: "was unknown or did not take its arguments",
+        SLOW: "took longer than {:.3g} s",
+        STUCK: "did not finish within {:.0f} s",
+    }
+)
 
 #: Celery node name -> its reply to `OUTCOMES_COMMAND`.
-Replies = dict[str, Outcomes]
+type Replies = dict[str, Outcomes]
 
 
 @dataclass(frozen=True)

@@ -1,9 +1,10 @@
 """Release and roll back: the pipeline of `up`, narrowed to the app and to the queues that it needs."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
+lazy from collections.abc import Callable
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.health import checks
@@ -12,7 +13,7 @@ from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.operations.deploy import extra_vars, membership, prepare, task_queues
 from clusterkit.ops.operations.deploy.up import Deployment, Options
 from clusterkit.ops.operations.release import summary
-from clusterkit.ops.operations.release.order import hosts_of, order_of
+from clusterkit.ops.operations.release.order import Order, hosts_of, order_of
 from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import secrets
@@ -22,17 +23,10 @@ from clusterkit.ops.state.records.targets import Target
 from clusterkit.ops.state.sharing import old_cluster
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.remedies import Run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rich.console import Console
-
-    from clusterkit.ops.health.probes import Probes
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.release.order import Order
-    from clusterkit.ops.operations.release.summary import RolloutResult
-    from clusterkit.ops.remote.playbook import Plays
+lazy from clusterkit.ops.health.probes import Probes
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.release.summary import RolloutResult
+lazy from clusterkit.ops.remote.playbook import Plays
 
 _DEFAULTS: Final = Options()
 

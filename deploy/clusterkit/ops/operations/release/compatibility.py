@@ -6,10 +6,10 @@ counted: reading a message counts towards its delivery limit, and republishing i
 restart its delay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections import Counter
+lazy from collections.abc import Collection, Iterable, Sequence
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -17,16 +17,12 @@ from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.release.checks import review, signatures
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections import Counter
-    from collections.abc import Collection, Iterable, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.releases import Record
-    from clusterkit.runtime.contract.calls import Call
-    from clusterkit.runtime.contract.manifest import Signatures
-    from clusterkit.runtime.release.checks.signatures import Change
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.queues import waiting
+lazy from clusterkit.ops.state.records.releases import Record
+lazy from clusterkit.runtime.contract.calls import Call
+lazy from clusterkit.runtime.contract.manifest import Signatures
+lazy from clusterkit.runtime.release.checks.signatures import Change
 
 _CHANGES: Final = "these changes can break calls that were sent for the running release:"
 _OUTCOME: Final = (
@@ -109,8 +105,6 @@ def stranded(cluster: Cluster, withdrawn: Interface, current: Interface) -> str:
 
 def _may_wait(cluster: Cluster, old: Sequence[Interface], changes: Sequence[Change]) -> list[str]:
     """Describe the places in which a call that ``changes`` break may be, now or during the rollout."""
-    from clusterkit.ops.queues import waiting  # noqa: PLC0415 - imports Celery, which is slow
-
     found = [
         f"the running schedule's entry {name!r} sends one until the workers have switched"
         for release in old
@@ -129,8 +123,6 @@ def _may_wait(cluster: Cluster, old: Sequence[Interface], changes: Sequence[Chan
 
 def _check_way_back(cluster: Cluster, changes: Sequence[Change], described: str) -> str:
     """Raise `ReleaseError` if a worker node holds a call that ``changes`` break. Else return a warning."""
-    from clusterkit.ops.queues import waiting  # noqa: PLC0415 - imports Celery, which is slow
-
     repair = (
         f"after the next release, {cluster.command('failed retry')} runs the calls that failed, and with"
         " --dead those that were dead-lettered"

@@ -1,16 +1,12 @@
 """List the releases of a cluster, with the hosts that have them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.records.releases import Record
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.release_entry import ReleaseEntry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 
 @dataclass(frozen=True)

@@ -1,16 +1,11 @@
 """The order in which the worker hosts get a release: a canary, then batches."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Sequence
 
 from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 Order = tuple[tuple[str, ...], ...]
 

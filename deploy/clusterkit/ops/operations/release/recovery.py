@@ -3,17 +3,16 @@
 Advice names each release by its ID, because a bare `rollback` means another release once the history changes.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final  # noqa: TID251
+lazy from collections.abc import Sequence
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
-from clusterkit.ops.operations.release.order import hosts_of, named
+from clusterkit.ops.operations.release.order import Order, hosts_of, named
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.lock import add_to_audit
@@ -21,14 +20,12 @@ from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.remedies import Run
+lazy from clusterkit.ops.operations.scaling import scale
+lazy from clusterkit.ops.remote.playbook import PlaybookError, PlaybookInterruptedError
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.operations.release.canary import Watch
-    from clusterkit.ops.operations.release.order import Order
     from clusterkit.ops.operations.release.rollout import Rollout, Tasks
-    from clusterkit.ops.remote.playbook import PlaybookError, PlaybookInterruptedError
     from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 OVERRIDE: Final = "if you know that the defect is fixed, pass --allow-stopped"
@@ -144,8 +141,6 @@ class Recovery:
 
     def _restore_sizes(self) -> None:
         """Undo the failed release's `worker_concurrency`. Old and new nodes read the same size file."""
-        from clusterkit.ops.operations.scaling import scale  # noqa: PLC0415 - imports Celery, which is slow
-
         step, before = self.step, self.step.unadopted
         if not (before and step.record.current):
             return

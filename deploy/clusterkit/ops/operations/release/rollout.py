@@ -6,15 +6,16 @@ old nodes stop. Clients may send a newly added task only after all workers have 
 sending a removed task before any worker loses that task.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+lazy from collections.abc import Iterator, Sequence
+
+lazy from celery import Celery
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import advisories, app_report, app_settings
@@ -24,7 +25,7 @@ from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.operations.release.compatibility import Interface
-from clusterkit.ops.operations.release.order import are_many, hosts_of
+from clusterkit.ops.operations.release.order import Order, are_many, hosts_of
 from clusterkit.ops.operations.release.recovery import OVERRIDE, Recovery
 from clusterkit.ops.remote import handover_server, playbook, session
 from clusterkit.ops.remote.handover_server import Checks
@@ -34,27 +35,24 @@ from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.release.checks import review
+lazy from clusterkit.ops.health import problems, status
+lazy from clusterkit.ops.health.models import NodeStatus
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.queues import dead_letters
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.runtime.contract.manifest import Manifest, Signatures
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from celery import Celery
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.health.models import NodeStatus
-    from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.deploy.prepare import Prepared
-    from clusterkit.ops.operations.release.order import Order
     from clusterkit.ops.remote.playbook import Outcome, Plays
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.ops.state.records.configurations import Configuration
     from clusterkit.ops.state.records.release_entry import How, ReleaseEntry, Verdict
     from clusterkit.ops.state.records.releases import Record
-    from clusterkit.runtime.contract.manifest import Manifest, Signatures
     from clusterkit.runtime.release.checks.report import Report
 
 #: Task name -> its queue, or None for the default queue.
-Tasks = dict[str, str | None]
+type Tasks = dict[str, str | None]
 
 #: The roles that a rollout applies. The others make up the servers.
 APP_ROLES: Final = ("release", "worker", "scheduler", "flower")
@@ -260,8 +258,6 @@ class Rollout:
             yield
         except ClusterkitError as error:
             if is_release and not (cluster.servers_only or isinstance(error, InterruptedByUserError)):
-                from clusterkit.ops.queues import dead_letters  # noqa: PLC0415 - imports Celery
-
                 hosts = f"{len(self.switched)} of {len(cluster.group('workers'))} worker hosts"
                 names = (
                     f": {', '.join(self.switched)}" if self.switched and not are_many(self.switched) else ""
@@ -270,8 +266,6 @@ class Rollout:
                 error.args = ("\n".join([*lines, *dead_letters.describe_since(cluster, since)]),)
             raise
         if is_release and not cluster.servers_only:
-            from clusterkit.ops.queues import dead_letters  # noqa: PLC0415 - imports Celery
-
             self.failures = tuple(dead_letters.describe_since(cluster, since, as_warnings=True))
 
     def new_entry(self, **fields: Any) -> ReleaseEntry:
@@ -401,8 +395,6 @@ def handover(cluster: Cluster, node_checks: Checks) -> Iterator[str]:
 
 def node_status(cluster: Cluster, app: AppEnvironment) -> tuple[tuple[NodeStatus, ...], tuple[str, ...]]:
     """Return the worker nodes, and warnings about their start-up errors, without the secrets of ``app``."""
-    from clusterkit.ops.health import problems, status  # noqa: PLC0415 - see `checks`
-
     secrets = playbook.app_secrets(cluster, {"cluster_app_environments": app.to_ansible()})
     nodes = tuple(
         replace(node, start_errors={name: masked(text, secrets) for name, text in node.start_errors.items()})

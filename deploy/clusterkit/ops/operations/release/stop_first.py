@@ -9,16 +9,11 @@ pause and the canary's comparison, and is announced, whereas an overlap can give
 Always stopping first would cost every app its canary check, and its capacity during a release.
 """
 
-from __future__ import annotations
+lazy from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.releases import Record
-    from clusterkit.runtime.contract.manifest import Signatures
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records.releases import Record
+lazy from clusterkit.runtime.contract.manifest import Signatures
 
 
 def decided(cluster: Cluster, record: Record, new: Signatures | None) -> Cluster:

@@ -1,23 +1,19 @@
 """What a release or a rollback prints: the changes of a rollback beforehand, and the result at the end."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING  # noqa: TID251
+lazy from collections.abc import Sequence
 
 from rich.markup import escape
+lazy from rich.console import Console
 
 from clusterkit.ops.operations.release.order import are_many, hosts_of
 from clusterkit.runtime.util.plurals import counted
+lazy from clusterkit.ops.operations.deploy.options import Deployed
+lazy from clusterkit.ops.state.records.configurations import Configuration
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.console import Console
-
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.health.models import NodeStatus
-    from clusterkit.ops.operations.deploy.options import Deployed
-    from clusterkit.ops.state.records.configurations import Configuration
     from clusterkit.ops.state.records.release_entry import Verdict
 
 

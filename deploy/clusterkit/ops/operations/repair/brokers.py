@@ -4,14 +4,13 @@ The healer on each host does both by itself, but only after a pause, and only wh
 is lost. The queries come from this machine, so they also work if the healer does not run.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection, Sequence
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.operations.repair.step import Step
@@ -19,11 +18,7 @@ from clusterkit.ops.state import lock
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract import broker_phase
 from clusterkit.runtime.contract.broker_phase import Phase, Report
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for a node's answer, for the SSH session around it, and for a node to boot.
 _NODE_TIMEOUT, _SSH_TIMEOUT, _BOOT_TIMEOUT = 40, 70, 300
@@ -32,15 +27,17 @@ _SETTLE_TIMEOUT: Final = 90
 _POLL_INTERVAL: Final = 2.0
 _WAITING: Final = "brokers-waiting"
 #: The ID, the cause and the advice for each phase that needs no repair.
-_HANDS_OFF: Final = {
-    Phase.BOOTING: ("broker-booting", "is starting", "wait for it"),
-    Phase.PAUSED: ("broker-paused", "has paused in a minority", "it resumes when it reaches the others"),
-    Phase.WAITING: (
-        "broker-lacks-peers",
-        "waits for the other brokers",
-        "start them, or restore the network",
-    ),
-}
+_HANDS_OFF: Final = frozendict(
+    {
+        Phase.BOOTING: ("broker-booting", "is starting", "wait for it"),
+        Phase.PAUSED: ("broker-paused", "has paused in a minority", "it resumes when it reaches the others"),
+        Phase.WAITING: (
+            "broker-lacks-peers",
+            "waits for the other brokers",
+            "start them, or restore the network",
+        ),
+    }
+)
 
 
 def diagnose(cluster: Cluster) -> list[Step]:

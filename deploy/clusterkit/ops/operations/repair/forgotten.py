@@ -4,24 +4,20 @@ A repair does not run them, because the log is not evidence enough. An action on
 a command copies it, so the lost data may have included a resume. A revoke by the app is not logged at all.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.state import audit
 from clusterkit.runtime.contract import actions, masking
 from clusterkit.runtime.core.store.revokes import KEPT
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.actions import Entry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.actions import Entry
 
 #: The options of `task revoke` that select no task, and whether each has a value.
-_NEUTRAL: Final = {
+_NEUTRAL: Final = frozendict({
     "--cluster": True, "-c": True, "--yes": False, "-y": False, "--json": False, "--terminate": False,
-}  # fmt: skip
+})  # fmt: skip
 
 
 def commands(cluster: Cluster) -> list[str]:

@@ -6,11 +6,10 @@ deploy unrelated edits in the middle of an incident.
 The status has the last word, because the repairs know only the faults that they can end.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.health import checks
@@ -21,12 +20,8 @@ from clusterkit.runtime.contract import actions as contract
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.monitor.catalogue.model import Area, Severity
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.repair.step import Diagnose, Step
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.repair.step import Diagnose, Step
 
 REPAIRS: Final[tuple[Diagnose, ...]] = (brokers.diagnose, store.diagnose)
 #: Seconds for the other services to reconnect after a repair. The scheduler is the last to be active.

@@ -4,8 +4,6 @@ A repair is a function of the type `Diagnose`, listed in `repair.REPAIRS`. It ru
 reaches the hosts only through SSH, changes nothing, and treats a host that does not answer as unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -37,4 +35,4 @@ class Step:
 
 
 #: Returns the faults of one kind that a cluster has now: none if it is healthy.
-Diagnose = Callable[[Cluster], list[Step]]
+type Diagnose = Callable[[Cluster], list[Step]]

@@ -1,11 +1,10 @@
 """Repairs of the result store: promote a replica in place of a lost master, and set damaged files aside."""
 
-from __future__ import annotations
-
 import re
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config.roles import valkey
@@ -16,11 +15,7 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime.contract.store_election import PROMOTABLE, Election, Phase, RefusedError, newest
 from clusterkit.runtime.monitor.catalogue import store_servers
 from clusterkit.runtime.monitor.catalogue.store_servers import Recovery, StoreDamage, Stores
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds to wait for a server that is not loading data. Sentinel tries a failover every 30 s, and a stall or
 #: a split vote postpones it by as much again.

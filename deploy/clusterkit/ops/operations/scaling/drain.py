@@ -4,18 +4,19 @@ Celery control commands cancel the consumers and requeue prefetched messages. Th
 only after their running tasks have finished.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+
+lazy from celery import Celery
+lazy from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health import checks, metrics
-from clusterkit.ops.health.models import NO_ANSWER
+from clusterkit.ops.health.models import NO_ANSWER, ServiceStatus
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.remote import playbook, session
@@ -31,15 +32,11 @@ from clusterkit.runtime.errors import (
     WaitTimeoutError,
 )
 from clusterkit.runtime.util.plurals import counted
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy.up import Deployed
 
-if TYPE_CHECKING:
-    from celery import Celery
-    from rich.console import Console
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.health.models import ServiceStatus
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.deploy.up import Deployed
+if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.state.records.drain_marks import DrainMark
 
 _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"

@@ -3,11 +3,11 @@
 Neither step deploys or records anything. The services stay enabled, so a host that reboots starts them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses
@@ -17,13 +17,9 @@ from clusterkit.ops.operations.scaling import drain
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
+lazy from clusterkit.ops.inventory.model import Cluster, Group
 
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.inventory.model import Cluster, Group
-
-_SERVERS: Final[dict[Group, str]] = {"brokers": "broker", "results": "result store"}
+_SERVERS: Final[frozendict[Group, str]] = frozendict({"brokers": "broker", "results": "result store"})
 
 
 @dataclass(frozen=True)

@@ -1,17 +1,17 @@
 """Change the concurrency of a running worker node, in the inventory and on its hosts."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import addresses
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import status
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.inventory.model import Sizes
+from clusterkit.ops.inventory.model import Cluster, Sizes, WorkerNode
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.session import base_variables, operator_app
@@ -20,13 +20,8 @@ from clusterkit.ops.state.records import configurations, scale_marks
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.plurals import counted
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from clusterkit.ops.common.progress import Progress
-    from clusterkit.ops.health.models import NodeStatus
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.health.models import NodeStatus
 
 _WAIT: Final = "Worker nodes"
 _POLL_INTERVAL: Final = 1.0  # seconds

@@ -4,20 +4,21 @@ The inputs are the CPU and memory usage of the worker processes on each host, an
 task-succeeded events of the same period.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self, cast
+from typing import Any, Final, Self, cast
+lazy from collections.abc import Iterator
 
 from celery.utils import uuid
+lazy from celery import Celery
+lazy from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import topology
 from clusterkit.ops.health import discover
-from clusterkit.ops.inventory.model import Sizes
+from clusterkit.ops.inventory.model import Cluster, Sizes, WorkerNode
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.remote.replies import expected
 from clusterkit.ops.state.lock import cluster_lock
@@ -25,22 +26,13 @@ from clusterkit.ops.state.records import inventory_edit, scale_marks
 from clusterkit.runtime import client, script
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.core.config.profiles import FULL, MEMORY_SHARE, PROFILES
+from clusterkit.runtime.core.config.profiles import FULL, MEMORY_SHARE, PROFILES, Profile
 from clusterkit.runtime.monitor.durations import run_time
+lazy from clusterkit.ops.health.discover import HostResources, NodeUse
+lazy from clusterkit.runtime.contract.replies import Stats
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from celery import Celery
-    from rich.console import Console
-
-    from clusterkit.ops.health.discover import HostResources, NodeUse
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.runtime.contract.replies import Stats
-    from clusterkit.runtime.core.config.profiles import Profile
-
-    #: For each host of a worker node: its task run times in seconds, its resource usage, and the host.
-    Measured = list[tuple[list[float], NodeUse, HostResources]]
+#: For each host of a worker node: its task run times in seconds, its resource usage, and the host.
+type Measured = list[tuple[list[float], NodeUse, HostResources]]
 
 #: The number of tasks that a worker node must finish to get a recommendation.
 MIN_TASKS: Final = 20

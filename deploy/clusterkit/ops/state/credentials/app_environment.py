@@ -3,29 +3,23 @@
 Secrets are read from their sources at each deployment and are never stored on the control machine.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy from collections.abc import Iterable, Mapping
 
 import yaml
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import env_files, yaml_source
-from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
+from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource, variable_value
 from clusterkit.ops.state.credentials import flower_certificate, keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
 from clusterkit.runtime.release.environment import file_value, packed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.ops.inventory.app_variables import SecretSource
-    from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
+lazy from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
 
 #: The service that has only the cluster-wide variables. A release's import check uses them too.
 COMMON: Final = "scheduler"

@@ -4,15 +4,12 @@ The record has the logins, so it is kept like the cluster files: private on the 
 encrypted on the hosts (`keystore`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 import ssl
 from dataclasses import asdict, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE, KEYS, Existing, parse
@@ -20,9 +17,7 @@ from clusterkit.ops.state.credentials import app_environment, keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.runtime.contract.cluster_file import replicas_for_majority
 from clusterkit.runtime.errors import NoClusterError
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 

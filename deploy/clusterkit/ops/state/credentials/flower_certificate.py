@@ -1,13 +1,12 @@
 """The team's own certificate for Flower: the inventory's `flower_certificate`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Collection
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 KEY: Final = "flower_certificate"
 
@@ -26,9 +25,6 @@ def parse(pem: str, hosts: Collection[str]) -> OwnCertificate:
     Raises:
         ValueError: nginx could not use it. The message does not quote ``pem``.
     """
-    from cryptography import x509  # noqa: PLC0415 - every command imports this module
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
-
     try:
         certificate, key = (
             x509.load_pem_x509_certificate(pem.encode()),

@@ -14,8 +14,6 @@ An outdated clone is refused. Silently using the hosts' newer vault would leave 
 were lost. Encryption is not optional, because every operation would then have two code paths.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib
@@ -32,9 +30,12 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from shlex import quote
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
+lazy from collections.abc import Callable, Iterator, Mapping
+lazy from pathlib import Path
 
 import yaml
+lazy from cryptography.fernet import Fernet, InvalidToken
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.loader import VAULT_FILE
@@ -42,14 +43,7 @@ from clusterkit.ops.state.credentials import vault
 from clusterkit.ops.state.credentials.vault import locked, write_private
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from cryptography.fernet import Fernet
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: In the state directory.
 SEALED_FILE, PASSWORD_FILE = "sealed", "vault-password"
@@ -69,7 +63,9 @@ _CACHED: Final = (
     *(f"{name}.json" for name in ("operator", *OWN_PRODUCERS, "producers/*")),
     *("ca.pem", "pki/authorities", "ca-*.pem", EXISTING_FILE, CONFIGURATIONS_FILE),
 )
-_FIELDS: Final = {"cluster": str, "revision": int, "changed": str, "key": str, "passwords": dict, "ca": dict}
+_FIELDS: Final = frozendict(
+    {"cluster": str, "revision": int, "changed": str, "key": str, "passwords": dict, "ca": dict}
+)
 _READABLE_BY_OTHERS: Final = 0o077
 _CI_VARIABLES: Final = ("GITHUB_ACTIONS", "GITLAB_CI")
 _COMMENT: Final = "# The passwords and the CA of this cluster. Edit only the values under `passwords`.\n"
@@ -389,8 +385,6 @@ def _users(passwords: Mapping[str, Any]) -> set[tuple[str, str]]:
 
 
 def _start_empty(cluster: Cluster, *, own_vhost: bool) -> None:
-    from cryptography.fernet import Fernet  # noqa: PLC0415 - see `_cipher`
-
     key, password_file = Fernet.generate_key().decode(), cluster.state_dir / PASSWORD_FILE
     content = {
         "format": formats.VAULT.version,
@@ -500,8 +494,6 @@ def _write_vault(path: Path, content: dict[str, Any], secret: vault.Vault) -> No
 
 
 def _read_sealed(cluster: Cluster, key: str) -> _Sealed | None:
-    from cryptography.fernet import InvalidToken  # noqa: PLC0415 - see `_cipher`
-
     stored = _bytes_of(cluster.state_dir / SEALED_FILE)
     if stored is None:
         return None
@@ -535,8 +527,6 @@ def _write_sealed(cluster: Cluster, sealed: _Sealed) -> None:
 
 
 def _cipher(key: str) -> Fernet:
-    from cryptography.fernet import Fernet  # noqa: PLC0415 - every command imports this module
-
     return Fernet(key)
 
 

@@ -15,14 +15,14 @@ The CA has no X.509 name constraints, because they could not be extended for hos
 Only the cluster and its clients trust the CA.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+lazy from collections.abc import Callable, Collection, Mapping
+lazy from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -33,12 +33,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import write_private
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: The step of a CA rotation. "settled": none in progress. "trust": the new CA is trusted, the old one issues.
 #: "issue": the new CA has issued all certificates, the old one is still trusted. "drop": it no longer is.

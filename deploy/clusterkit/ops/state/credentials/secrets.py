@@ -5,24 +5,19 @@ RabbitMQ has one password per user, so a rotation gives an account a new user: `
 retired. The user of a connection therefore tells which export its client runs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets
 import string
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+lazy from collections.abc import Callable, Collection, Mapping
 
 from clusterkit.ops.inventory.model.existing import Existing
 from clusterkit.ops.state.credentials import existing, keystore
 from clusterkit.runtime.contract import logins
 from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 Role = Literal["operator", "worker", "producer", "revoker", "scheduler", "flower", "retry", "monitor"]
 ResultRole = Literal[

@@ -3,27 +3,21 @@
 Only HMAC digests are stored, keyed with a cluster secret, so that a short value cannot be brute-forced.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.credentials.vault import write_private
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
-    from clusterkit.ops.state.credentials.secrets import Secrets
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _FILE = "variables.json"
 #: Service -> variable name -> (digest of the value, ISO 8601 time at which it was first deployed).
-Digests = dict[str, dict[str, tuple[str, str]]]
+type Digests = dict[str, dict[str, tuple[str, str]]]
 
 
 @dataclass(frozen=True)

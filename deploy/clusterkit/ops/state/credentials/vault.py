@@ -1,7 +1,5 @@
 """Encrypt with Ansible Vault, and write files that only their owner can read."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -12,13 +10,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
+
+lazy from ansible.errors import AnsibleError
 
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import PreflightError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Names the vault password file; Ansible reads the same variable.
 VAULT_VARIABLE: Final = "ANSIBLE_VAULT_PASSWORD_FILE"
@@ -96,7 +94,6 @@ class Vault:
 def _decrypted(encrypted: bytes, password: bytes) -> bytes | None:
     """Return the plain text of an Ansible Vault file, or None if it does not verify."""
     library = _library(password)
-    from ansible.errors import AnsibleError  # noqa: PLC0415 - see `_library`
 
     try:
         return bytes(library.decrypt(encrypted))

@@ -7,25 +7,19 @@ tasks. The configuration is no part of a build's ID, or one node's variable woul
 The hosts keep the file encrypted (`keystore`), because a forged variable could run code in the workers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Collection, Iterator, Mapping
 
-from clusterkit.ops.inventory.model import Settings
+from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.inventory.model.workers import Sizes, WorkerNode
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records.releases import Record
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 
 #: The keys of a worker node that a rollback restores, besides `environment`.
 NODE_KEYS: Final = (

@@ -3,23 +3,18 @@
 All operators share the record. It comes from hosts that could be compromised, so it is validated on reading.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.inventory.model import Group
+from clusterkit.ops.inventory.model import Cluster, Group
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records.revisions import Revision
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "deployed.json"
 #: What a host name, a user name, a port or an address may look like: no template, and no option for SSH.

@@ -1,21 +1,16 @@
 """The record of drained hosts: who drained each, when and why."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterable
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 FILE = "drained.json"
 

@@ -1,9 +1,9 @@
 """Edit one value of an inventory in place, preserving the file's comments, order and style."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
@@ -13,12 +13,7 @@ from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.errors import ClusterkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _NODES: Final = re.compile(r"(?m)^worker_nodes:.*(\n(?!\w).*)*")
 

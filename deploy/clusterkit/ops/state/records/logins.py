@@ -1,15 +1,9 @@
 """Compare Flower's logins in the inventory with those that were last deployed."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.contract.logins import PROXY
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def roles(cluster: Cluster) -> dict[str, str]:

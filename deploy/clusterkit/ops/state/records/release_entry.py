@@ -1,17 +1,14 @@
 """An entry of the release history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Signatures
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Signatures
 
-How = Literal["up", "release", "rollback"]
+type How = Literal["up", "release", "rollback"]
 #: The result of the canary check; "" if the release was not compared.
-Verdict = Literal["", "passed", "stopped", "not enough evidence"]
+type Verdict = Literal["", "passed", "stopped", "not enough evidence"]
 
 
 @dataclass(frozen=True)

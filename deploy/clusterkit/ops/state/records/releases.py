@@ -5,13 +5,13 @@ command deploys. The history is a JSON list in the state directory, newest last.
 cluster lock.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import omitted
@@ -20,13 +20,8 @@ from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import targets
 from clusterkit.ops.state.records.release_entry import How, ReleaseEntry, Verdict
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime.contract.manifest import Signatures
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract.manifest import Signatures
 
 FILE: Final = "releases.json"
 _MAX_ENTRIES: Final = 100

@@ -4,19 +4,15 @@ A commit id alone cannot: the deployed files may be uncommitted, and a squash me
 commits of a branch. So a version is a commit of the default branch plus the files that differ from it.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 from pydantic import Field
 
 from clusterkit.ops.inventory.strict import Model
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 #: The first of these that exists counts as the default branch, whose commits are never rewritten.
 _DEFAULT_BRANCHES: Final = ("origin/HEAD", "origin/main", "origin/master", "HEAD")

@@ -4,19 +4,15 @@ For example, after a worker node is scaled from 4 to 8, `scale.json` records tha
 that still says 4 is then loaded as if it said 8. Callers must hold the cluster lock.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import inventory_edit
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 
 def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:

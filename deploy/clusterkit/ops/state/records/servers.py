@@ -4,19 +4,15 @@ If the servers come from conda-forge, the cluster's data directory contains `ser
 the cluster runs the servers that the operating system's package manager installed.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials.vault import write_private
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "servers.json"
 #: Where distributions install each server, by the name of its package; the first path that exists is used.

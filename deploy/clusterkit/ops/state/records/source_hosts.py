@@ -12,24 +12,19 @@ receive the app's secrets. Without a valid signature, the record only selects am
 the source has returned. The signature does not stop a host from presenting an earlier record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
+lazy from collections.abc import Collection
 
 from clusterkit.ops.common.errors import InventoryError, PreflightError
 from clusterkit.ops.inventory import host_source
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.records import deployed
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from clusterkit.ops.inventory.host_source import Hosts
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.deployed import Machine
+lazy from clusterkit.ops.inventory.host_source import Hosts
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.records.deployed import Machine
 
 #: In the state directory: how the source last failed, or differed from the deployed hosts.
 _WARNING: Final = "hosts.warning"

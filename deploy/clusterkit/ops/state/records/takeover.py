@@ -1,16 +1,12 @@
 """The saved progress of a takeover, which replaces a cluster's CA and all of its passwords."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.sharing import shared
-
-if TYPE_CHECKING:
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 GUIDE: Final = "docs/howto/backup.md#take-over-a-cluster"
 _FILE: Final = "takeover.json"

@@ -13,18 +13,14 @@ rollback counts from its start, so that no failure leads back to the release tha
 Storing each entry's parent instead would leave the entries that have none without a way back.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.ops.state.records.release_entry import How, ReleaseEntry
+lazy from clusterkit.ops.state.records.release_entry import How, ReleaseEntry
 
 #: `redeploy` is for commands such as `host undrain`, which must not change the release.
-Verb = Literal["up", "release", "rollback", "redeploy"]
+type Verb = Literal["up", "release", "rollback", "redeploy"]
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,6 @@ their wheels, so a new release uploads little more than the app. An *index* is a
 file names to their chunks. It also has a signature, with which a build can tell that no host has changed it.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib
@@ -18,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Collection, Iterable
 
 from pydantic import TypeAdapter
 
@@ -26,9 +25,6 @@ from clusterkit.ops.common import durable
 from clusterkit.ops.state.sharing import layer
 from clusterkit.ops.state.sharing.host_link import Link, LinkError
 from clusterkit.ops.state.sharing.snapshot import Digest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
 
 #: The number of deployed releases that stay available for a rollback.
 KEEP_DEPLOYED: Final = 10

@@ -1,7 +1,5 @@
 """A long-lived SSH session to `host_agent`, the program that keeps the cluster lock and state on a host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import queue
@@ -12,16 +10,12 @@ import threading
 import time
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable
 
 from clusterkit.ops.common import ssh_errors
 from clusterkit.ops.state.sharing import host_agent
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.ops.inventory.model import Cluster
-
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds to wait for a host's reply. A lock holder also stops after this long without a majority's replies.
 TIMEOUT: Final = 30.0

@@ -4,8 +4,6 @@ Only Ansible can evaluate those settings, which may be templates. It takes a sec
 cached until a setting changes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -15,24 +13,20 @@ import shlex
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Sequence
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory import host_source
-from clusterkit.ops.inventory.model import GROUPS
+from clusterkit.ops.inventory.model import GROUPS, Cluster
 from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.runtime import __version__
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from clusterkit.ops.inventory.model import Cluster
 
 #: Reads a program from the first line of its input. The argument is the root of the host's file system.
 BOOTSTRAP: Final = "import json,sys;exec(json.loads(sys.stdin.buffer.readline()))"
 _CACHE: Final = "ssh.json"
 _ARGUMENTS: Final = ("ssh_args", "ssh_common_args", "ssh_extra_args")
-_FLAGS: Final = {"port": "-p", "user": "-l", "private_key_file": "-i"}
+_FLAGS: Final = frozendict({"port": "-p", "user": "-l", "private_key_file": "-i"})
 #: SSH takes the first value of an option. A shared connection would hang after the host has lost power.
 _FIRST: Final = ("ControlPath=none", "BatchMode=yes", "Compression=no")
 #: A busy host gets almost the 30 s that Ansible gives it, but SSH reports why before `host_link.TIMEOUT`.

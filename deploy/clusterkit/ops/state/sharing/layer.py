@@ -5,21 +5,17 @@ A release's archive is a small tar file with the app. Its other files are symbol
 then write every wheel again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io
 import json
 import tarfile
 from functools import partial
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
+lazy from collections.abc import Callable, Iterable, Iterator
+lazy from pathlib import Path
 
 from clusterkit.ops.common import durable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
 
 FOLDER: Final = "dependencies"
 #: Lock renewals share the SSH session with uploads. At 1 Mbit/s, one chunk must not make a renewal time out.

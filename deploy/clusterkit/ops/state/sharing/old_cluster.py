@@ -1,20 +1,15 @@
 """Refuse a cluster that is too old to upgrade, before a command writes its own version to the hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from packaging.version import Version
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.sharing import snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 OLDEST: Final = "1.0.0rc3"
 _OLDEST_COMMIT: Final = "2f0ffcdd"

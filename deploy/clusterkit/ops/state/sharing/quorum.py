@@ -11,8 +11,6 @@ The copies on other hosts serve only manual recovery, because the app could alte
 signed with a key from the vault, which would prevent a takeover after the vault is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -21,7 +19,8 @@ import threading
 import time
 from concurrent.futures import Future, as_completed, wait
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Collection, Iterator
 
 from packaging.version import Version
 from pydantic import ConfigDict
@@ -34,11 +33,7 @@ from clusterkit.ops.state.sharing.host_link import Link, LinkError
 from clusterkit.ops.state.sharing.snapshot import Snapshot
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Environment variable with the hosts to use instead of the brokers, after the loss of their majority.
 OVERRIDE: Final = "CLUSTERKIT_STATE_HOSTS"

@@ -4,8 +4,6 @@ The hosts store this state, and commands work on a local copy. `pull` downloads 
 it. Both do nothing for a cluster that runs on this machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -16,7 +14,9 @@ import sys
 import threading
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 from pydantic import ValidationError
 
@@ -37,13 +37,8 @@ from clusterkit.ops.state.sharing.quorum import (
 )
 from clusterkit.ops.state.sharing.snapshot import Snapshot
 from clusterkit.runtime import __version__
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.audit import AuditEntry
+lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.state.audit import AuditEntry
 
 #: Seconds that a read-only command waits for a majority, if it has a cached state to fall back on.
 _READ_TIMEOUT: Final = 5.0

@@ -5,12 +5,11 @@ host could be compromised, so snapshots are validated: they must not name a path
 pass a Jinja template to Ansible.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
-from typing import TYPE_CHECKING, Annotated, Any, Final, Self
+from typing import Annotated, Any, Final, Self
+lazy from pathlib import Path
 
 from pydantic import ConfigDict, Field, model_validator
 
@@ -20,11 +19,7 @@ from clusterkit.ops.inventory.omitted import ROUTING_FILE, Routing
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.runtime import __version__
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster
 
 BASELINE: Final = "baseline.json"
 _RELEASES: Final = "releases.json"
