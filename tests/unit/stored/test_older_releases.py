@@ -1,4 +1,4 @@
-"""An entry of the release history that has no configuration rolls back as code only, and says so."""
+"""A recorded release that has no configuration rolls back as code only, unless it is too old."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.release import commands
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.records import releases
+from clusterkit.runtime.errors import BadInputError
 from tests.support.harness import ROOT
 
 
@@ -20,11 +21,16 @@ class ChosenError(Exception):
     """Ends a deployment before it visits a host."""
 
 
-def test_rolls_back_as_code_only_and_says_so(sample, tmp_path, monkeypatch):
+@pytest.fixture
+def cluster(tmp_path):
     shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
     (tmp_path / "tasks").mkdir()
     cluster = loader.load("local", tmp_path).model_copy(update={"environment": {"MODE": "today"}})
     secrets.of(cluster)
+    return cluster
+
+
+def test_rolls_back_as_code_only_and_says_so(sample, cluster, monkeypatch):
     sample("state-1", cluster.state_dir)
     record = releases.Record.load(cluster)
     old = record.current
@@ -42,3 +48,12 @@ def test_rolls_back_as_code_only_and_says_so(sample, tmp_path, monkeypatch):
     assert (
         f"only the code of release {old.id}, because its configuration was not recorded" in output.getvalue()
     )
+
+
+def test_refuses_a_release_whose_runtime_library_is_too_old(cluster):
+    record = releases.Record.load(cluster)
+    for release, runtime in (("r1", "1.0.0rc2"), ("r2", "1.0.0rc4")):
+        record.deployed(release, "up", ".", {})
+        record.update_tasks({}, {"parameters": {}, "wrapped": [], "schedule": {}, "runtime": runtime})
+    with pytest.raises(BadInputError, match="release r1 was built by a clusterkit older than"):
+        commands.rollback(cluster, Console(quiet=True))

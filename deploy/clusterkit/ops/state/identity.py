@@ -21,7 +21,6 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records import takeover
-from clusterkit.ops.state.sharing import old_cluster
 from clusterkit.runtime.contract import formats
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -40,9 +39,8 @@ _any_ca: ContextVar[bool] = ContextVar("any_ca", default=False)
 
 
 def check_inventory(cluster: Cluster) -> None:
-    """Raise PreflightError if the cluster's state was created from another inventory or by an old kit."""
+    """Raise PreflightError if the cluster's state has a newer format, or comes from another inventory."""
     _check_formats(cluster)
-    old_cluster.check_files(cluster)
     record = cluster.state_dir / INVENTORY_FILE
     owner = _read(record).rstrip("\n")
     if owner and keystore.has_secrets(cluster) and (cluster.root / owner).resolve() != cluster.directory:

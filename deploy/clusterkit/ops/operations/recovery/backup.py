@@ -42,7 +42,7 @@ from clusterkit.ops.state.records.drain_marks import DrainMark
 from clusterkit.ops.state.records.release_entry import ReleaseEntry
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.records.targets import Target
-from clusterkit.ops.state.sharing import old_cluster, snapshot
+from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.contract import formats, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.pauses import Pause
@@ -444,7 +444,7 @@ def require_release(cluster: Cluster, wanted: ReleaseEntry | None, built: str) -
 def _is_stored(cluster: Cluster, release_id: str) -> bool:
     """Return whether the release's archive exists, with a runtime library that this version can deploy."""
     entry = Record.load(cluster).find(release_id)
-    is_old = entry and old_cluster.is_old_release(entry.signatures)
+    is_old = entry and entry.is_too_old
     return not is_old and bool(release.targets_of(cluster, release_id))
 
 

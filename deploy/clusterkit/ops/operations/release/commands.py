@@ -19,8 +19,8 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.lock import add_to_audit
 from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records.release_entry import OLDEST_RUNTIME
 from clusterkit.ops.state.records.targets import Target
-from clusterkit.ops.state.sharing import old_cluster
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.remedies import Run
 lazy from clusterkit.ops.health.probes import Probes
@@ -58,9 +58,9 @@ def rollback(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -
     require_app(cluster)
     record = releases.Record.load(cluster)
     entry = record.find(options.target(cluster, record, "rollback").build)
-    if entry and old_cluster.is_old_release(entry.signatures):
+    if entry and entry.is_too_old:
         raise BadInputError(
-            f"release {entry.id} was built by a clusterkit older than {old_cluster.OLDEST}",
+            f"release {entry.id} was built by a clusterkit older than {OLDEST_RUNTIME}",
             next_step=f"build that version of the app again with {cluster.command('release')}",
         )
     return AppDeployment(cluster, console, options, "rollback").roll()

@@ -1,7 +1,9 @@
 """An entry of the release history."""
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Final, Literal
+
+lazy from packaging.version import Version
 
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.runtime.contract.manifest import Signatures
@@ -9,6 +11,8 @@ lazy from clusterkit.runtime.contract.manifest import Signatures
 type How = Literal["up", "release", "rollback"]
 #: The result of the canary check; "" if the release was not compared.
 type Verdict = Literal["", "passed", "stopped", "not enough evidence"]
+#: The oldest runtime library that this version can deploy. A history or a backup can name older releases.
+OLDEST_RUNTIME: Final = "1.0.0rc3"
 
 
 @dataclass(frozen=True)
@@ -63,6 +67,13 @@ class ReleaseEntry:
     def name(self) -> str:
         """The build's ID with the configuration's number, such as `97c91c4ffc7c.2`."""
         return f"{self.id}.{self.configuration}" if self.configuration else self.id
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the release's runtime library is older than `OLDEST_RUNTIME`."""
+        if self.signatures is None:
+            return False
+        return Version(self.signatures.get("runtime", "0")) < Version(OLDEST_RUNTIME)
 
     @property
     def outcome(self) -> str:

@@ -24,7 +24,7 @@ from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseErr
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore
-from clusterkit.ops.state.sharing import archives, host_agent, host_link, layer, old_cluster, snapshot
+from clusterkit.ops.state.sharing import archives, host_agent, host_link, layer, snapshot
 from clusterkit.ops.state.sharing.host_link import Link, LinkError
 from clusterkit.ops.state.sharing.quorum import (
     OVERRIDE,
@@ -83,7 +83,6 @@ def pull(cluster: Cluster) -> None:
         return
     quorum = _quorum(cluster)
     view = quorum.read(_READ_TIMEOUT if snapshot.stamp(cluster) else host_link.TIMEOUT)
-    old_cluster.check_state(cluster, view.newest)
     with _cache_lock(cluster) if view.newest else contextlib.nullcontext():
         newest, cached = view.newest, snapshot.stamp(cluster) or Snapshot()
         # A holder in this checkout may have written files that it has not uploaded yet.
@@ -294,7 +293,6 @@ def _acquire(quorum: Quorum, running: str) -> View:
 
 def _check_view(quorum: Quorum, view: View) -> None:
     name, voters, newest = quorum.cluster.name, ", ".join(quorum.voters), view.newest
-    old_cluster.check_state(quorum.cluster, newest)
     if newest and not quorum.suffices(quorum.voters, newest):
         raise PreflightError(
             "the inventory's broker hosts differ from the deployed ones:"

@@ -59,8 +59,7 @@ class Snapshot(Model):
     def _check_files(self) -> Self:
         for name, (text, _) in self.files.items():
             try:
-                # `apply` ignores other files, and `old_cluster` has the better error for their versions.
-                valid = _is_safe(name, text) if name in FILES else self.kit.startswith("0.")
+                valid = name in FILES and _is_safe(name, text)
             except ValueError, LookupError, TypeError, AttributeError:
                 valid = False
             if not valid:
