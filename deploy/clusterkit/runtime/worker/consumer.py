@@ -266,6 +266,8 @@ class Consumer(Lifecycle):
         def on_retry() -> None:
             watchdog.beat()
             self.reporter.report()
+            if self.batches and self.batches.commits:
+                self.batches.commits.answer_requests()
             # Threads keep running without a connection. Pool processes are terminated, but the stopped loop
             # does not see them exit, so their leases must expire.
             if not self.pool.uses_semaphore:

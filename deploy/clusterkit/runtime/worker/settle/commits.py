@@ -157,7 +157,8 @@ class Commits:
             for success in tuple(self.pending):
                 self._batches.show(success)
 
-    def _on_readable(self) -> None:
+    def answer_requests(self) -> None:
+        """Start the commit that pool processes wait for, if any. Call this while the event loop cannot."""
         try:
             is_requested = offers.REQUEST in os.read(self._backlog.pipe[0], 65_536)
         except BlockingIOError:
@@ -166,6 +167,9 @@ class Commits:
             now = time.monotonic()
             self._batches.collect()
             self._enqueue([], now)
+
+    def _on_readable(self) -> None:
+        self.answer_requests()
         self._collect()
 
     def _collect(self) -> None:

@@ -100,7 +100,7 @@ def test_a_process_that_catches_up_waits_for_the_results_in_its_batch(node: Node
     offers.backlog.add()
     with ThreadPoolExecutor() as process:
         caught_up = process.submit(offers.catch_up)
-        eventually(lambda: node.commits._on_readable() or node.groups, what="the commit has begun")
+        eventually(lambda: node.commits.answer_requests() or node.groups, what="the commit has begun")
         assert wait([caught_up], timeout=0.1).not_done
         node.is_open.set()
     assert node.finish() == {b"collected": "success"}
