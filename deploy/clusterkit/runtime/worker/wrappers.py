@@ -32,7 +32,7 @@ from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.builtin import errbacks
+from clusterkit.runtime.core.builtin import attachments, errbacks
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import chord_bodies, retries
 from clusterkit.runtime.core.store import predecessors
@@ -83,6 +83,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
     )
     masking.declare(app.tasks)
+    tracer.accept(attachments.CONTENT_TYPE)
     for task in app.tasks.values():
         if task.__trace__ is not None:
             tracer.replace(

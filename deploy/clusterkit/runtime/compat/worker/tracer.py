@@ -164,6 +164,12 @@ def running(task: Any, request: Any) -> Iterator[None]:
         _state.pop_current_task()
 
 
+def accept(content_type: str) -> None:
+    """Let the pool decode a body of ``content_type``, which the worker's consumer has already accepted."""
+    if trace._localized and (accepted := trace._localized[1]) is not None:
+        accepted.add(content_type)
+
+
 def node_name() -> str:
     """Return the name of the worker node that this pool process belongs to, or "" in another process."""
     return str(trace._localized[-1] or "") if trace._localized else ""
