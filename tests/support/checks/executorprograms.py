@@ -1,6 +1,6 @@
 """Generates programs that use an executor, and compares what they observe on two executors.
 
-A seed determines a program. Each run builds the program's objects anew, makes a few rounds of calls with
+A seed determines a program. Each run creates the program's objects, makes a few rounds of calls with
 them, and records every outcome and then the objects themselves. The record has types and identities, so it
 also shows two results that are one object. The functions are in `computeapp`.
 """

@@ -165,7 +165,7 @@ def running(task: Any, request: Any) -> Iterator[None]:
 
 
 def accept(content_type: str) -> None:
-    """Let the pool decode a body of ``content_type``, which the worker's consumer has already accepted."""
+    """Add ``content_type``, which the consumer already accepts, to the types that the pool decodes."""
     if trace._localized and (accepted := trace._localized[1]) is not None:
         accepted.add(content_type)
 
