@@ -15,7 +15,7 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract.broker_phase import RUNTIME_DIRECTORY
+from clusterkit.runtime.monitor.broker_phase import RUNTIME_DIRECTORY
 from tests.support.harness import eventually
 from tests.support.lab import repairs
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster

@@ -19,8 +19,8 @@ from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.inventory import schema
 from clusterkit.ops.inventory.model import Settings
 from clusterkit.runtime import __version__
+from clusterkit.runtime.compute import calls
 from clusterkit.runtime.core.asyncio import django_threads
-from clusterkit.runtime.core.builtin import calls
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.monitor.metrics import METRICS
 from clusterkit.runtime.release import check
@@ -165,7 +165,8 @@ def _python() -> Entries:
             name, value = f"python runtime{suffix}.{export}", getattr(module, export)
             yield name, []
             home = getattr(value, "__module__", "")
-            is_alias = home != module.__name__ and home.removeprefix("clusterkit.runtime") in MODULES
+            public_home = home.removeprefix("clusterkit.runtime").removeprefix(".compute")
+            is_alias = public_home != suffix and public_home in MODULES
             if (inspect.isclass(value) or inspect.isfunction(value)) and not is_alias:
                 for node in _statements(inspect.getfile(sys.modules[home])):
                     if getattr(node, "name", "") == export:

@@ -18,10 +18,11 @@ from clusterkit.runtime.compat.amqp import dead_peers
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.registry import Role
 from clusterkit.runtime.compat.worker import async_tasks
-from clusterkit.runtime.contract import masking, notices
+from clusterkit.runtime.compute import calls
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.queues import queues
-from clusterkit.runtime.core.builtin import calls, drill, errbacks, probe, stock
+from clusterkit.runtime.core.builtin import drill, errbacks, probe, stock
 from clusterkit.runtime.core.config import app_choices, json_log
 from clusterkit.runtime.core.config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
 from clusterkit.runtime.core.config.memory_file import MemoryFile
@@ -29,6 +30,7 @@ from clusterkit.runtime.core.publish import chord_bodies, groups
 from clusterkit.runtime.core.publish.control import Control
 from clusterkit.runtime.core.publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util.tested import describe_tested
 
 if TYPE_CHECKING:
@@ -248,8 +250,8 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,
     )
     backend.attach(app, cluster)
-    masking.extend(cluster.masked_keys)
-    masking.read_variables()
+    masker.extend(cluster.masked_keys)
+    masker.read_variables()
     if versions.DEGRADED and cluster.may_wait_for_broker:
         apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":

@@ -19,9 +19,9 @@ from clusterkit.ops.config.roles import shapes, valkey
 from clusterkit.ops.health.models import ServiceStatus
 from clusterkit.ops.health.stores import find_damage
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.runtime.contract.store_election import Phase, Store
 from clusterkit.runtime.monitor import catalogue
 from clusterkit.runtime.monitor.catalogue.store_servers import Stores
+from clusterkit.runtime.monitor.store_election import Phase, Store
 from tests.support.servers import resultstore
 from tests.support.servers.ports import free_ports
 from tests.support.servers.resultstore import ADDRESSES, PASSWORD, wait_until

@@ -21,7 +21,8 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.log_files import entries_of
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import arguments, submit_many
-from clusterkit.runtime.contract import masking, notices
+from clusterkit.runtime.contract import notices
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.util import watchdog
 from tests.support.clients import browser
@@ -175,7 +176,7 @@ def test_no_part_of_a_planted_secret_is_shown_and_a_search_finds_other_values(
 ) -> None:
     generator = random.Random(f"{os.environ.get('TEST_SEED')} {pool}")  # noqa: S311 - test data
     variables = {name: planted.secret(generator, 30) for name in ("PLANTED", "FETCHED")}
-    start(workers, pool, 2, **variables, **{masking.VARIABLE: "PLANTED"})
+    start(workers, pool, 2, **variables, **{masker.VARIABLE: "PLANTED"})
     cases = [
         (place, ending, cut)
         for place in ("argument", "url", "nested", "variable", "fetched")

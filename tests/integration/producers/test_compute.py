@@ -34,9 +34,9 @@ from clusterkit.ops.config import plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.remote import session
+from clusterkit.runtime.compute import calls
 from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime.core.builtin import calls
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 from clusterkit.runtime.joblib_backend import ClusterBackend

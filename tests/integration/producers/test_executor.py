@@ -22,7 +22,7 @@ import pytest
 from celery import Celery
 
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.core.builtin import calls
+from clusterkit.runtime.compute import calls
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes

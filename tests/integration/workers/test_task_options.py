@@ -13,9 +13,9 @@ from celery import Celery, chord
 from celery.canvas import xmap, xstarmap
 from celery.exceptions import ChordError, TimeLimitExceeded
 
+from clusterkit.runtime.compute.calls import CALL
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
-from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
 from tests.support.clusters import everypool, faults

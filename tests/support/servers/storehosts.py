@@ -18,9 +18,9 @@ from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health.stores import StoreServers
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.store_election import MARK
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.core.store.replication import wait_for_replicas
+from clusterkit.runtime.monitor.store_election import MARK
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.inputs import vaults
 from tests.support.servers import resultstore

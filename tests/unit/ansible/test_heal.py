@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from clusterkit.runtime.contract.broker_phase import FORCE_LOAD, LAST_PEERS, QUERY, RESTART, Phase, Report
+from clusterkit.runtime.monitor.broker_phase import FORCE_LOAD, LAST_PEERS, QUERY, RESTART, Phase, Report
 from tests.support.fakes.brokerphases import node, output, waiting
 from tests.support.harness import eventually
 from tests.support.servers.sharedbroker import SharedBroker

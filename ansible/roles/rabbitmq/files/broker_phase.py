@@ -1,1 +1,1 @@
-../../../../deploy/clusterkit/runtime/contract/broker_phase.py
+../../../../deploy/clusterkit/runtime/monitor/broker_phase.py

@@ -1,1 +1,1 @@
-../../../../deploy/clusterkit/runtime/contract/store_election.py
+../../../../deploy/clusterkit/runtime/monitor/store_election.py

@@ -9,7 +9,7 @@ from typing import Final
 lazy from collections.abc import Iterable, Sequence
 
 from clusterkit.ops.config import host_requirements
-from clusterkit.runtime.contract.broker_phase import LAST_PEERS
+from clusterkit.runtime.monitor.broker_phase import LAST_PEERS
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Paths in the cluster's home that Ansible roles write to.

@@ -7,7 +7,8 @@ Parentheses enclose a selector, whose commands are allowed only on the selector'
 from dataclasses import dataclass, replace
 from typing import Final
 
-from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_election, store_keys
+from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_keys
+from clusterkit.runtime.monitor import store_election
 lazy from clusterkit.ops.inventory.model import Cluster, Producer
 
 #: Task results and states, and the channels that announce them.

@@ -23,7 +23,7 @@ from clusterkit.ops.health.models import RETIRING, TIMED_OUT, UNREACHABLE, Hosts
 from clusterkit.ops.health.problems import GROUP_SERVICES
 from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state import dev_session
-from clusterkit.runtime.contract.broker_phase import Phase
+from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
 from clusterkit.runtime.monitor.catalogue.hosts import Suspended
 from clusterkit.runtime.util import host_capacity

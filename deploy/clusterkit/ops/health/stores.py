@@ -14,13 +14,13 @@ from redis.exceptions import RedisError, ResponseError
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import logs
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract import store_election
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.store_election import Phase
 from clusterkit.runtime.core import causes
 from clusterkit.runtime.core.store.connection import TransientReplyError, store_client
 from clusterkit.runtime.errors import NotAllowedError
+from clusterkit.runtime.monitor import store_election
 from clusterkit.runtime.monitor.catalogue.store_servers import StoreDamage, Stores
+from clusterkit.runtime.monitor.store_election import Phase
 lazy from clusterkit.ops.health.facts import Facts
 lazy from clusterkit.ops.health.models import ServiceStatus
 lazy from clusterkit.ops.inventory.model import Cluster

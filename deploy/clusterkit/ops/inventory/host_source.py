@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.model import GROUPS
-from clusterkit.runtime.contract import masking
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util.suggest import did_you_mean
 lazy from clusterkit.ops.inventory.model.settings import HostSource
 
@@ -131,7 +131,7 @@ def read(
         log.seek(0)
         printed, answer = log.read(), output.read()
     causes = [f"no answer within {timeout:g} s"] if is_hung else _CAUSE.findall(printed)
-    causes += [masking.without_urls(f"the script printed: {line}") for line in _LAST_WORDS.findall(printed)]
+    causes += [masker.without_urls(f"the script printed: {line}") for line in _LAST_WORDS.findall(printed)]
     # Ansible does not evaluate such text if it comes from a cloud's tags, but would in the file of `write`.
     if has_template := not own and re.search(r'"([^"]+)": "(?:[^"\\]|\\.)*?(\{[{%#]|#jinja2)', answer):
         causes = [f"a host's {has_template[1]} has a template that Ansible does not trust"]

@@ -29,7 +29,7 @@ from clusterkit.ops.queues.transport import (
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime.contract import masking, pauses
+from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
@@ -40,6 +40,7 @@ from clusterkit.runtime.errors import (
     InterruptedByUserError,
     UnknownTaskError,
 )
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.queues import dump_file
 from clusterkit.runtime.monitor.queues.dead_message import (
     DEAD,
@@ -188,7 +189,7 @@ def _parsed(
             report(f"{number} of {reader.ready} checked")
         return DeadLetter.of(message, recorded)
 
-    masking.extend(cluster.masked_keys)
+    masker.extend(cluster.masked_keys)
     recorded = _recorded_parameters(cluster)
     letters = itertools.starmap(parse, enumerate(reader.messages(reader.ready), 1))
     needs_reasons = selection.kind or selection.error or selection.search

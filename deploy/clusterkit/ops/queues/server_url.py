@@ -13,8 +13,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError
 
-from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.masking.masker import masked
 
 GUIDE: Final = "docs/howto/migrate.md"
 #: Seconds to wait for a connection or a reply.

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from clusterkit.ops.config import alerts, monitoring, urls
 from clusterkit.ops.state.sharing import host_ssh
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util.suggest import did_you_mean
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -110,7 +110,7 @@ def _errors(log: str) -> dict[str, str]:
     errors = {}
     for line in log.splitlines():
         fields = {key: quoted.replace('\\"', '"') or plain for key, quoted, plain in _FIELD.findall(line)}
-        error = masking.without_urls(fields.get("err", ""))
+        error = masker.without_urls(fields.get("err", ""))
         error = error.replace('channel "": ', "")  # a Slack webhook has its own channel, so none is set
         if attempt := _ATTEMPT.search(line):
             errors[fields["receiver"]] = "" if attempt[1] == "success" else error or "failed"

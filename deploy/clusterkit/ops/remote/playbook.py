@@ -30,8 +30,8 @@ from clusterkit.ops.state import identity, lock
 from clusterkit.ops.state.credentials import existing
 from clusterkit.ops.state.credentials.app_environment import secret_names
 from clusterkit.ops.state.sharing import shared
-from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
+from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.monitor.catalogue.hosts import FREE_SPACE
 from clusterkit.runtime.release.environment import text_of, unpacked
 lazy from clusterkit.ops.build import import_failure

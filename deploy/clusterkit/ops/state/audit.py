@@ -27,8 +27,9 @@ lazy from rich.console import Console
 
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime.contract import actions, formats, masking
+from clusterkit.runtime.contract import actions, formats
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
+from clusterkit.runtime.masking import masker
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: `running` describes the current lock holder and is never written to the log. A `killed` entry is written
@@ -93,7 +94,7 @@ class AuditEntry:
 
     def conclude(self, result: actions.Result) -> None:
         """Set what the action has achieved."""
-        self.result, self.message = result.outcome.value, " ".join(masking.masked(result.message).split())
+        self.result, self.message = result.outcome.value, " ".join(masker.masked(result.message).split())
 
     def act(self) -> actions.Act:
         """Return the record of this action for its tasks."""
@@ -133,22 +134,22 @@ def without_secrets(arguments: list[str]) -> str:
     for argument in arguments:
         name, equals, _ = argument.partition("=")
         if hide:
-            masked.append(masking.MASK)
+            masked.append(masker.MASK)
         elif equals and _is_secret_option(name):
-            masked.append(f"{name}={masking.MASK}")
+            masked.append(f"{name}={masker.MASK}")
         else:
-            masked.append(masking.masked(argument))
+            masked.append(masker.masked(argument))
         hide = not hide and not equals and argument.startswith("-") and _is_secret_option(argument)
     return " ".join(shlex.quote(each) if len(each.split()) != 1 else each for each in masked)
 
 
 def _is_secret_option(word: str) -> bool:
-    return bool(re.fullmatch(r"[\w-]+", word)) and masking.is_sensitive(word)
+    return bool(re.fullmatch(r"[\w-]+", word)) and masker.is_sensitive(word)
 
 
 def summary(error: BaseException) -> str:
     """Return the first line of the error message, with secrets masked."""
-    return masking.masked(next(iter(str(error).splitlines()), type(error).__name__))
+    return masker.masked(next(iter(str(error).splitlines()), type(error).__name__))
 
 
 def path(cluster: Cluster) -> Path:

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+#: The content type of an executor's message that has raw bytes after its JSON (`compute.attachments`).
+CALL_CONTENT_TYPE: Final = "application/x-clusterkit-call"
 #: The keys whose signatures get the result of the previous task as their first argument.
 _LATER: Final = frozenset({"chain", "callbacks", "chord", "link"})
 #: Celery chooses the arguments of an error callback by its parameters.

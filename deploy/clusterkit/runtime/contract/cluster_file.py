@@ -66,7 +66,7 @@ class ClusterFile:
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
         log_format: ``text`` or ``json``.
-        masked_keys: The sensitive names besides `masking.KEYS`.
+        masked_keys: The sensitive names besides `masker.KEYS`.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
         drills: Whether the app registers the task that fault-injection tests send.

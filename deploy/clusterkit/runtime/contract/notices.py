@@ -1,15 +1,12 @@
 """The events that tell the task history what no worker node reports, above all that a task was sent.
 
 `compat.monitoring.announcer` publishes them. Exports for stock Celery have a copy of this module, so it
-imports only `masking` from clusterkit.
+imports nothing from clusterkit.
 """
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any, Final
-
-from clusterkit.runtime.contract import masking
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,31 +19,6 @@ TRUSTED_EXCHANGE: Final = "celeryev"
 OPTION: Final = "clusterkit_notices"
 #: The transport option with the `masked_keys` of an export for stock Celery.
 MASKED_KEYS: Final = "clusterkit_masked_keys"
-_DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")
-
-
-def described(
-    headers: Mapping[str, Any], routing_key: str | None, body: Any = None, *, is_received: bool = True
-) -> dict[str, Any]:
-    """Return the fields of `task-sent` and `task-received` for a message of protocol 2.
-
-    ``body`` is decoded, if it is available. Secrets are masked, and what the caller hid stays hidden.
-    `published` identifies the message among those with the same task id.
-    """
-    get = headers.get
-    args, kwargs = masking.announced(headers, body, is_received=is_received)
-    return {
-        "name": get("shadow") or get("task"),
-        "args": args,
-        "kwargs": kwargs,
-        "root_id": get("root_id"),
-        "parent_id": get("parent_id"),
-        "retries": get("retries", 0),
-        "eta": get("eta") or None,
-        "expires": get("expires") or None,
-        "queue": _DELAY_PREFIX.sub("", routing_key or ""),
-        "published": get("clusterkit-sent"),
-    }
 
 
 def membership(headers: Mapping[str, Any], body: Any) -> dict[str, Any]:

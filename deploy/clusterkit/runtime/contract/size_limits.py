@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kombu.utils import json
 
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.errors import ResultTooLargeError
@@ -20,7 +19,7 @@ CONSUMERS_PER_CHANNEL: Final = 10
 #: Characters kept of a traceback or an exception's argument. Flower holds 10,000 tasks in memory.
 LONGEST_TEXT: Final = 16_384
 #: Replaces the middle of a longer text. The masker looks for parts of secrets beside it.
-_GAP: Final = "\n[... {:,} characters left out ...]\n"
+GAP: Final = "\n[... {:,} characters left out ...]\n"
 #: Characters of `argsrepr`, and of `kwargsrepr`, kept with a result. A typical failure then stays below 4 KB.
 LONGEST_SUMMARY: Final = 256
 _MAX_ARGUMENTS_JSON: Final = 2**20
@@ -50,17 +49,7 @@ def shortened(text: str) -> str:
     if len(text) <= LONGEST_TEXT:
         return text
     half = LONGEST_TEXT // 2
-    return f"{text[:half]}{_GAP.format(len(text) - 2 * half)}{text[-half:]}"
-
-
-def masked(text: str, secrets: masking.Secrets) -> str:
-    """Return ``text`` like `shortened`, but masked. Only the parts that are kept are searched."""
-    text = without_arguments(text)
-    if len(text) <= LONGEST_TEXT:
-        return masking.masked(text, secrets)
-    half = LONGEST_TEXT // 2 - len(_GAP)  # so that `shortened` does not cut the result again
-    start, end = masking.masked(text, secrets, first=half), masking.masked(text, secrets, last=half)
-    return f"{start}{_GAP.format(len(text) - 2 * half)}{end}"
+    return f"{text[:half]}{GAP.format(len(text) - 2 * half)}{text[-half:]}"
 
 
 def short_arguments(arguments: Iterable[Any]) -> list[Any]:

@@ -15,10 +15,11 @@ from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import job_records, masking
+from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.attempts import FINAL, State
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, RefusedError
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.tasks import Task
 from clusterkit.runtime.monitor.queues import running
@@ -92,7 +93,7 @@ def of_job(job: job_records.Job) -> Target:
 def of_matches(ids: Sequence[str], filters: Mapping[str, str]) -> Target:
     """Return the tasks ``ids``, which match ``filters``, the parameters of the Tasks page."""
     used = {"task" if name == "name" else name: value for name, value in filters.items() if value}
-    subject = masking.masked("Tasks with " + ", ".join(f"{name} {value}" for name, value in used.items()))
+    subject = masker.masked("Tasks with " + ", ".join(f"{name} {value}" for name, value in used.items()))
     return Target(ids, subject, tuple(word for name, value in used.items() for word in (f"--{name}", value)))
 
 

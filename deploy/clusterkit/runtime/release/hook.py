@@ -22,9 +22,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime.contract.masking import masked
-from clusterkit.runtime.contract.secret_patterns import passwords_in
 from clusterkit.runtime.core.config import app_setup, url_variables
+from clusterkit.runtime.masking.masker import masked
+from clusterkit.runtime.masking.secret_patterns import passwords_in
 from clusterkit.runtime.release.environment import text_of, with_files
 
 if TYPE_CHECKING:

@@ -122,7 +122,7 @@ def _prepare() -> tuple[str, NodeFile | None]:
         _fail(f"node {node.name} needs the runtime's extras {extras}", f"pip install 'WHEEL[{extras}]'")
     os.environ.update(node.environment | dict(os.environ))
     if node.secrets:
-        os.environ["CLUSTERKIT_MASKED_VARIABLES"] = " ".join(node.secrets)  # `masking.VARIABLE`
+        os.environ["CLUSTERKIT_MASKED_VARIABLES"] = " ".join(node.secrets)  # `masker.VARIABLE`
     os.environ[EXTERNAL] = json.dumps({"settings": node.settings, "auto": node.auto})
     timeout = os.environ.get("CLUSTERKIT_STOP_TIMEOUT", "1")
     if not re.fullmatch(r"[1-9]\d*", timeout):

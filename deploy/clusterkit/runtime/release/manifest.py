@@ -30,10 +30,10 @@ from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.app.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime.compat.worker import async_tasks
+from clusterkit.runtime.compute import calls
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract import queues
 from clusterkit.runtime.core.asyncio import django_threads
-from clusterkit.runtime.core.builtin import calls
 from clusterkit.runtime.core.builtin.drill import DRILL
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.config.app_choices import SCHEDULER_VARIABLE

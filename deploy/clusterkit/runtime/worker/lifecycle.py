@@ -34,13 +34,14 @@ from clusterkit.runtime.compat.profiling import pool_probes, stacks
 from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.compat.worker.consumer import BaseConsumer
 from clusterkit.runtime.compat.worker.request import was_cancelled, was_revoked
-from clusterkit.runtime.contract import custom_properties, notices, priority_order
+from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.store import rejections
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker import wrappers
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.receive import redelivery, validation
@@ -130,7 +131,7 @@ class Lifecycle(BaseConsumer):
         attempt = ending.received(
             message.headers, message.payload, self.hostname, redelivered=bool(route.get("redelivered"))
         )
-        described = notices.described(message.headers, route.get("routing_key"), message.payload)
+        described = masker.described(message.headers, route.get("routing_key"), message.payload)
         return described | attempt.to_event() | {"uuid": message.headers.get("id")}
 
     def request_options(self, message: Message) -> dict[str, Any]:

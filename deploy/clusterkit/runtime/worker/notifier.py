@@ -35,15 +35,16 @@ from redis.exceptions import DataError, RedisError
 
 from clusterkit.runtime.compat import internals, registry
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import attempts, counters, masking, notices, parameters, x_death
+from clusterkit.runtime.compute.calls import CALL
+from clusterkit.runtime.contract import attempts, counters, parameters, x_death
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import ENTRY, FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin import errbacks
-from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import periodic_runs, rejections, settled, task_context
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker import long_revokes, reconciler
 from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.settle.republish import DeliveredTooOftenError
@@ -82,7 +83,7 @@ _REQUEST_FIELDS: Final = (
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
     *("shadow", "argsrepr", "kwargsrepr", SENT, FIRST_SENT, ENTRY, parameters.HEADER),
 )
-#: The index of the `channel` argument of the executor task (`core.builtin.calls`).
+#: The index of the `channel` argument of the executor task (`compute.calls`).
 _CHANNEL: Final = 2
 #: RabbitMQ's dead-letter reason -> the text that the caller gets.
 _REASONS: Final = {
@@ -354,7 +355,7 @@ class Notifier:
         """Report the attempt of a delivery that no worker has ended."""
         request = notification.request
         body = request.args, request.kwargs
-        text = masking.masked(repr(error), masking.secrets(request, body), first=attempts.LONGEST_VALUE)
+        text = masker.masked(repr(error), masker.secrets(request, body), first=attempts.LONGEST_VALUE)
         attempt = attempts.Attempt(
             attempts.State(notification.state),
             node=rejection.node if rejection else "",
@@ -365,7 +366,7 @@ class Notifier:
             links=attempts.links_of(vars(request), vars(request)),
         )
         fields = (
-            notices.described(vars(request), notification.queue, body)
+            masker.described(vars(request), notification.queue, body)
             | attempt.to_event()
             | {"hostname": self._node}
         )

@@ -28,14 +28,15 @@ from clusterkit.runtime.compat.internals import ignores_result, is_process_termi
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, soft_limit, tracer
-from clusterkit.runtime.contract import masking
+from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.builtin import attachments, errbacks
+from clusterkit.runtime.core.builtin import errbacks
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import chord_bodies, retries
 from clusterkit.runtime.core.store import predecessors
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util import subprocesses
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.admit import unique
@@ -82,8 +83,8 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         task_keys.checking_maps,
         # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
     )
-    masking.declare(app.tasks)
-    tracer.accept(attachments.CONTENT_TYPE)
+    masker.declare(app.tasks)
+    tracer.accept(CALL_CONTENT_TYPE)
     for task in app.tasks.values():
         if task.__trace__ is not None:
             tracer.replace(
@@ -168,8 +169,8 @@ def _note_secrets(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     """Find the secrets in the arguments before the task can change them, unless the fast path has."""
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-        found = request.pop(masking.Secrets, None) if request else None
-        masking.running.set(masking.secrets(request or {}, (args, kwargs)) if found is None else found)
+        found = request.pop(masker.Secrets, None) if request else None
+        masker.running.set(masker.secrets(request or {}, (args, kwargs)) if found is None else found)
         return run(uuid, args, kwargs, request)
 
     return trace
@@ -252,7 +253,7 @@ def _isolate_stand_in(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
     def trace(*call: Any) -> Any:
         context, thread = contextvars.Context(), ThreadPoolExecutor(1)
-        for own in (masking.running, retries.current, server_waits.running, log_lines.current):
+        for own in (masker.running, retries.current, server_waits.running, log_lines.current):
             context.run(own.set, own.get())  # type: ignore[arg-type]
         outcome = thread.submit(context.run, run, *call)
         thread.shutdown(wait=False)  # a signal must be able to end the wait

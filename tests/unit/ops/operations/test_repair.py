@@ -15,8 +15,8 @@ from clusterkit.ops.health import deployments
 from clusterkit.ops.operations.repair import brokers, forgotten, repair
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.state import audit, lock
-from clusterkit.runtime.contract.broker_phase import FORCE_LOAD, QUERY, RESTART
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.monitor.broker_phase import FORCE_LOAD, QUERY, RESTART
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Finding
 from clusterkit.runtime.remedies import Manual
 from tests.support.fakes.brokerphases import output, waiting

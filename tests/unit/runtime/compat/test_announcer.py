@@ -17,6 +17,7 @@ from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.history.writer import Writer
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.inputs import task_events
@@ -73,7 +74,7 @@ def test_the_history_lists_no_waiting_task_whose_node_may_never_report_it(tmp_pa
 
 
 def test_the_names_that_the_module_cannot_import_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
-    fields = notices.described({SENT: 1.5}, delayed_key(7, "io"))
+    fields = masker.described({SENT: 1.5}, delayed_key(7, "io"))
     assert (fields["published"], fields["queue"]) == (1.5, "io")
     monkeypatch.setattr(announcer, "_announcers", {})
     connection = Connection("amqp://127.0.0.1:1", transport_options=OPTIONS)

@@ -14,9 +14,9 @@ from celery import Celery
 from celery.app.task import Context
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.compute.calls import CALL
 from clusterkit.runtime.contract.headers import DEATHS
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
-from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.worker.notifier import Consumer, Notification, Notifier, channel_of, is_repairable
 from tests.support.clusters import faults
 from tests.support.clusters.livecluster import LiveCluster

@@ -7,10 +7,10 @@ lazy from collections.abc import Mapping
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import File, Service, fingerprint
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
 from clusterkit.runtime.core.config import app_setup
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.release import environment
 from clusterkit.runtime.release.checks import review
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -91,11 +91,11 @@ class App:
             service["command"] = f"{self.programs}/python -I -m {environment.COMMAND} {service['command']}"
             service["secret_environment"] = {environment.VARIABLE: packed}
         if masked := self._masked_variables(name):
-            service["environment"][masking.VARIABLE] = " ".join(masked)
+            service["environment"][masker.VARIABLE] = " ".join(masked)
         return service
 
     def _masked_variables(self, service: str) -> list[str]:
-        """Return the variables whose values ``service`` masks, in the form of `masking.VARIABLE`."""
+        """Return the variables whose values ``service`` masks, in the form of `masker.VARIABLE`."""
         variables = self.environment.of(service)
         declared = app_environment.declared(self.cluster)
         own = declared.get(service, declared[app_environment.COMMON])

@@ -15,7 +15,7 @@ from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory.model import Cluster, server_settings
 from clusterkit.ops.state.records.servers import SYSTEM_PATHS
-from clusterkit.runtime.contract import broker_phase
+from clusterkit.runtime.monitor import broker_phase
 lazy from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
 lazy from clusterkit.ops.state.credentials.pki import Pki
 lazy from clusterkit.ops.state.credentials.secrets import Secrets

@@ -20,8 +20,8 @@ from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.operations.deploy.throwaway import HOST
 from clusterkit.ops.remote import log_files, session
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.release import environment, trial
 lazy from clusterkit.ops.common.progress import Progress
 lazy from clusterkit.ops.config.roles.app import App

@@ -16,8 +16,8 @@ from clusterkit.ops.operations.release.order import Order, hosts_of, named
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.lock import add_to_audit
-from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import InterruptedByUserError
+from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.remedies import Run
 lazy from clusterkit.ops.operations.scaling import scale

@@ -32,8 +32,8 @@ from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.lock import add_to_audit
 from clusterkit.ops.state.records import logins, releases
 from clusterkit.ops.state.sharing import snapshot
-from clusterkit.runtime.contract.masking import masked
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
+from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.release.checks import review
 lazy from clusterkit.ops.health import problems, status
 lazy from clusterkit.ops.health.models import NodeStatus

@@ -16,8 +16,8 @@ from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.sharing import host_ssh
-from clusterkit.runtime.contract import broker_phase
-from clusterkit.runtime.contract.broker_phase import Phase, Report
+from clusterkit.runtime.monitor import broker_phase
+from clusterkit.runtime.monitor.broker_phase import Phase, Report
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for a node's answer, for the SSH session around it, and for a node to boot.

@@ -9,8 +9,9 @@ from itertools import takewhile
 from typing import Final
 
 from clusterkit.ops.state import audit
-from clusterkit.runtime.contract import actions, masking
+from clusterkit.runtime.contract import actions
 from clusterkit.runtime.core.store.revokes import KEPT
+from clusterkit.runtime.masking import masker
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.runtime.contract.actions import Entry
 
@@ -68,6 +69,6 @@ def _selection(revoke: Entry) -> list[str]:
         elif _NEUTRAL[word]:
             next(words, None)
     if selection[:1] == ["--job"] and all(word.startswith("count=") for word in selection[2:]):
-        return [] if masking.MASK in "".join(selection) else selection[:2]
-    is_exact = not any(word.startswith(("-", "count=")) or masking.MASK in word for word in selection)
+        return [] if masker.MASK in "".join(selection) else selection[:2]
+    is_exact = not any(word.startswith(("-", "count=")) or masker.MASK in word for word in selection)
     return selection if is_exact else []

@@ -12,9 +12,9 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.health.stores import StoreServers, find_damage
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.remote import playbook, session
-from clusterkit.runtime.contract.store_election import PROMOTABLE, Election, Phase, RefusedError, newest
 from clusterkit.runtime.monitor.catalogue import store_servers
 from clusterkit.runtime.monitor.catalogue.store_servers import Recovery, StoreDamage, Stores
+from clusterkit.runtime.monitor.store_election import PROMOTABLE, Election, Phase, RefusedError, newest
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds to wait for a server that is not loading data. Sentinel tries a failover every 30 s, and a stall or

@@ -26,7 +26,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.nodenames import anon_nodename
 from celery.utils.time import utcoffset
 
-from clusterkit.runtime.contract import masking, notices
+from clusterkit.runtime.contract import notices
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -63,7 +64,7 @@ def task_sent(  # noqa: PLR0913
 
     ``is_received`` is whether ``body`` was decoded from a stored message.
     """
-    masking.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
+    masker.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
     if fields := notice(headers, routing_key, tasks, body, is_received=is_received):
         send(connection, "task-sent", headers["id"], fields)
 
@@ -80,7 +81,7 @@ def notice(
     name = str(headers.get("task"))
     if "id" not in headers or not getattr(tasks.get(name), "send_events", name != "clusterkit.probe"):
         return None
-    fields = notices.described(headers, routing_key, body, is_received=is_received)
+    fields = masker.described(headers, routing_key, body, is_received=is_received)
     return {"uuid": headers["id"], **fields, **notices.membership(headers, body)}
 
 

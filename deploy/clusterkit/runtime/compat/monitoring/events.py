@@ -26,9 +26,10 @@ from celery.utils.log import get_logger
 from celery.utils.time import utcoffset
 from kombu.utils import json
 
-from clusterkit.runtime.contract import attempts, masking, size_limits
+from clusterkit.runtime.contract import attempts, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -85,7 +86,7 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
             # Celery's texts are unmasked. They are needed for protocol 1, and if a custom strategy is late.
             own = self.arriving if self.arriving.get("uuid") == fields.get("uuid") else {}
             for name in fields.keys() & {"args", "kwargs"}:
-                fields[name] = own.get(name) or masking.masked(str(fields[name] or ""))
+                fields[name] = own.get(name) or masker.masked(str(fields[name] or ""))
             return self.arriving | fields
         if kind.startswith("worker-"):
             release = os.environ.get("CLUSTERKIT_RELEASE", UNNAMED_RELEASE)

@@ -14,9 +14,9 @@ from celery.app.task import Context
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import EVENTS, Attempt, links_of
 from clusterkit.runtime.contract.failure_record import without_arguments
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util.watchdog import watchdog
 
 _LONGEST_ERROR: Final = 1_000
@@ -68,9 +68,7 @@ def _report(app: Any, request: Context, error: BaseException | None, state: str)
     """Tell the task history of a step that no worker will receive."""
     if getattr(app.tasks.get(request.task), "send_events", True):
         kind = "task-revoked" if state == states.REVOKED else "task-failed"
-        text = masking.masked(
-            without_arguments(safe_repr(error)), masking.running.get(), first=_LONGEST_ERROR
-        )
+        text = masker.masked(without_arguments(safe_repr(error)), masker.running.get(), first=_LONGEST_ERROR)
         attempt = Attempt(EVENTS[kind], error=text, links=links_of(vars(request), vars(request)))
         fields = {"name": request.task, "exception": text, "unsent": True, **attempt.to_event()}
         announcer.send(app.pool.connection, kind, request.id, fields)

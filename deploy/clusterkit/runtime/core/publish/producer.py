@@ -15,16 +15,17 @@ from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime.compat.app import apps, call_path
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import hidden_arguments, message_size, priority_order, publish_ids
+from clusterkit.runtime.contract import message_size, priority_order, publish_ids
+from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.builtin import attachments
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import argsrepr, priorities, refusals, retries, sender, tracing
 from clusterkit.runtime.core.publish.deadline import TimedProducer
 from clusterkit.runtime.core.publish.routes import Router
 from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.masking import hidden_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -99,7 +100,7 @@ class CapturableAMQP(celery.app.amqp.AMQP):
         """Return a worker's consumer. On a cluster, it also accepts an executor's calls with attachments."""
         consumer = super().TaskConsumer(*args, **options)
         if self.app.conf.get("clusterkit_cluster_file") and "application/json" in (consumer.accept or ()):
-            consumer.accept.add(attachments.CONTENT_TYPE)
+            consumer.accept.add(CALL_CONTENT_TYPE)
         return consumer
 
     @property

@@ -26,12 +26,7 @@ from kombu.utils.encoding import bytes_to_str
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
-from clusterkit.runtime.contract import (
-    hidden_arguments,
-    migrations,
-    publish_ids,
-    size_limits,
-)
+from clusterkit.runtime.contract import migrations, publish_ids, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.contract.schedule_keys import DUE
@@ -46,6 +41,7 @@ from clusterkit.runtime.core.store.connection import (
 )
 from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import NotAllowedError
+from clusterkit.runtime.masking import hidden_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -24,13 +24,14 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.app.nesting import final_tasks
 from clusterkit.runtime.compat.internals import Chain, without_errbacks
 from clusterkit.runtime.compat.results import dependents
-from clusterkit.runtime.contract import masking, parameters, stored_results
+from clusterkit.runtime.contract import parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.store import chord_state, offers, task_context
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -279,29 +280,29 @@ class ChordBackend(ReplicatedBackend):
             has_failed = not self.send_chord_body(whole, body, outcomes)
         except ChordError as error:
             logger.exception("Chord %r raised: %r", whole.group_id, error)  # noqa: TRY401 - as in Celery
-            own_secrets = masking.running.get()
+            own_secrets = masker.running.get()
             try:
-                masking.running.set(own_secrets + self._secrets_in(error))
+                masker.running.set(own_secrets + self._secrets_in(error))
                 self.chord_error_from_stack(body, error)
             except INTERRUPTIONS:
                 raise
             except Exception:  # each further attempt would only call the error callbacks again
                 logger.exception("Chord %r: cannot store its failure", whole.group_id)
             finally:
-                masking.running.set(own_secrets)
+                masker.running.set(own_secrets)
         # As in Celery 5.7, a closed chord ignores late copies of its header tasks for this long.
         ignoring = max(int((self.app.conf.result_chord_join_timeout or 0) * (2 if has_failed else 4)), 300)
         whole.run(chord_state.CLOSE, int(has_failed), *self.chord_lifetimes, ignoring)
 
-    def _secrets_in(self, error: ChordError) -> masking.Secrets:
+    def _secrets_in(self, error: ChordError) -> masker.Secrets:
         """Return the message of the header task's exception that ``error`` quotes, if that has a secret."""
         culprit = re.search(r"Dependency (\S+) raised", str(error))
         stored = culprit and self.get(self.get_key_for_task(culprit[1]))
         with contextlib.suppress(ValueError, TypeError, LookupError):  # no secrets, or no longer that failure
             meta = stored_results.decode(stored or "")
-            if masking.MASK in meta[stored_results.MASKED]["result"]:
-                return masking.secrets({}, ((), {"secret": meta["result"]["exc_message"]}))
-        return masking.NO_SECRETS
+            if masker.MASK in meta[stored_results.MASKED]["result"]:
+                return masker.secrets({}, ((), {"secret": meta["result"]["exc_message"]}))
+        return masker.NO_SECRETS
 
     def _raise_for_failure(self, outcomes: list[bytes], recorded: bytes | None) -> None:
         if recorded:

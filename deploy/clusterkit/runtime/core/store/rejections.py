@@ -20,11 +20,12 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from kombu import Message
 
-from clusterkit.runtime.contract import masking, store_keys
+from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     import logging
@@ -115,8 +116,8 @@ class Recorder:
         ``ran`` is true if the task started and raised the error itself. ``note`` follows the error's text.
         """
         # The body is not decoded again: the request of a task that has run still has its secrets.
-        secrets = masking.secrets(message.headers or {}, None)
-        detail = masking.masked(without_arguments(str(error)), secrets, first=LONGEST_REASON)
+        secrets = masker.secrets(message.headers or {}, None)
+        detail = masker.masked(without_arguments(str(error)), secrets, first=LONGEST_REASON)
         task = (message.headers or {}).get("task")
         if isinstance(task, str) and task in self._app.tasks:  # any other name is the sender's choice
             counters.went_wrong(task, "rejected", f"{type(error).__name__}: {detail}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract.broker_phase import Phase
+from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, entry
 from clusterkit.runtime.monitor.catalogue.observations import Brokers

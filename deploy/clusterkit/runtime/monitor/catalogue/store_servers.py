@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract import store_election
-from clusterkit.runtime.contract.store_election import Election, Phase, Sentinel, Store
+from clusterkit.runtime.monitor import store_election
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Finding, entry
 from clusterkit.runtime.monitor.catalogue.observations import Unreachable
+from clusterkit.runtime.monitor.store_election import Election, Phase, Sentinel, Store
 from clusterkit.runtime.remedies import Heals, Manual, Remedy, Repair
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import contextlib
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from clusterkit.runtime.contract import actions, masking
+from clusterkit.runtime.contract import actions
 from clusterkit.runtime.contract.attempts import (
     LONGEST_VALUE,
     Attempt,
@@ -18,6 +18,7 @@ from clusterkit.runtime.contract.attempts import (
 )
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -103,7 +104,7 @@ def parse(
     call = _call(event, longest) if kind == "task-received" or "queue" in event else None
     traceback = text(event.get("traceback"), _LONGEST_TRACEBACK)
     # Stock Celery masks nothing, and a producer may have an older list of keys.
-    attempt.error = attempt.error and masking.masked(attempt.error)
+    attempt.error = attempt.error and masker.masked(attempt.error)
     if not arguments:
         attempt.log = ""
     return Delivery(
@@ -112,8 +113,8 @@ def parse(
         call,
         attempt,
         text(event.get("name")),
-        masking.masked(text(event.get("result"), longest)),
-        traceback and masking.masked(without_arguments(traceback)),
+        masker.masked(text(event.get("result"), longest)),
+        traceback and masker.masked(without_arguments(traceback)),
         bool(event.get("unsent")),
         _revoke(event) if attempt.state is State.REVOKED else "",
     )
@@ -127,8 +128,8 @@ def _call(event: Mapping[str, object], longest: int) -> Call:
     return Call(
         text(event.get("name")),
         text(event.get("queue")),
-        masking.masked(text(event.get("args"), longest)),
-        masking.masked(text(event.get("kwargs"), longest)),
+        masker.masked(text(event.get("args"), longest)),
+        masker.masked(text(event.get("kwargs"), longest)),
         number(event.get("published")),
         seconds(event.get("eta")),
         seconds(event.get("expires")),

@@ -15,8 +15,8 @@ import sqlite3
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import Attempt, State
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import MAX_ATTEMPTS, Doubt, Task
@@ -130,7 +130,7 @@ def _task(row: sqlite3.Row, *, arguments: bool) -> Task:
     texts = ("error", "traceback", *(("args", "kwargs", "result") if arguments else ()))
     return Task(
         **{name: row[name] for name in _UNCHANGED},
-        **{name: masking.masked(row[name]) for name in texts},  # type: ignore[arg-type]
+        **{name: masker.masked(row[name]) for name in texts},  # type: ignore[arg-type]
         attempts=[_attempt(values) for values in json.loads(row["attempts"])],
         doubt=Doubt.GONE if row["state"] == "GONE" else Doubt.NONE,
     )
@@ -144,7 +144,7 @@ def _attempt(values: dict[str, schema.SqlValue]) -> Attempt:
         state = State.DEFERRED
     changed: dict[str, schema.SqlValue] = {
         "state": State(state),
-        "error": masking.masked(values.get("error", "")),
+        "error": masker.masked(values.get("error", "")),
     }
     return Attempt(**values | changed)
 

@@ -12,11 +12,12 @@ from uuid import UUID
 from celery import states
 from celery.contrib.abortable import ABORTED
 
-from clusterkit.runtime.contract import masking, stored_results
+from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.attempts import FINAL, LONGEST_VALUE, State, number, text
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.store import revokes, settled
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.history.events import seconds
 
 if TYPE_CHECKING:
@@ -159,7 +160,7 @@ def _parsed(fields: Mapping[str, object]) -> Result:
         retries=int(number(fields.get("retries")) or 0),
         value="" if is_error or progress else _shown(value),
         error=text(_error(value), LONGEST_VALUE) if is_error else "",
-        traceback=masking.masked(text(fields.get("traceback"), sys.maxsize)),
+        traceback=masker.masked(text(fields.get("traceback"), sys.maxsize)),
         progress=progress,
         parent_id=text(fields.get("parent_id")),
         group_id=text(fields.get("group_id")),
@@ -189,7 +190,7 @@ def _progress(value: object) -> Progress | None:
 def _error(value: object) -> str:
     if not isinstance(value, dict) or "exc_type" not in value:
         return _shown(value)
-    return masking.masked(stored_results.error_text(value))
+    return masker.masked(stored_results.error_text(value))
 
 
 def _unwrapped(fields: dict[str, object]) -> object:
@@ -208,4 +209,4 @@ def _shown(value: object) -> str:
         return ""
     value = json.loads(json.dumps(value), object_hook=_unwrapped)
     written = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return masking.masked(written, first=LONGEST_VALUE) + ("…" if len(written) > LONGEST_VALUE else "")
+    return masker.masked(written, first=LONGEST_VALUE) + ("…" if len(written) > LONGEST_VALUE else "")

@@ -9,11 +9,12 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from clusterkit.runtime.contract import masking, x_death
+from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.attempts import links_of
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import RELEASE, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.queues.shown_message import ARGUMENT_HEADERS, Shown
 from clusterkit.runtime.util.plurals import counted
 
@@ -107,7 +108,7 @@ class DeadLetter:
     """The record of the worker that rejected the message, if the result store still has it."""
     failure: Failure | None = None
     """The worker's record of a failed task; None for a dead letter."""
-    secrets: masking.Secrets = field(default=masking.NO_SECRETS, repr=False)
+    secrets: masker.Secrets = field(default=masker.NO_SECRETS, repr=False)
     """The values that `error` and `traceback` mask."""
     recorded: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The parameters of the releases' tasks, by task name."""
@@ -160,16 +161,16 @@ class DeadLetter:
     def error(self) -> str:
         """The task's error text, or why its message was dead-lettered. May contain task arguments."""
         if self.failure:
-            return masking.masked(self.failure.error, self.secrets)
+            return masker.masked(self.failure.error, self.secrets)
         if self.worker is None:
             return self.reason.description
-        detail = f": {masking.masked(self.worker.detail, self.secrets)}" if self.worker.detail else ""
+        detail = f": {masker.masked(self.worker.detail, self.secrets)}" if self.worker.detail else ""
         return f"{self.reason.description} {self.worker.node}: {self.worker.kind}{detail}"
 
     @property
     def traceback(self) -> str:
         """The traceback of a failed task. A dead letter has none."""
-        return masking.masked(self.failure.traceback, self.secrets) if self.failure else ""
+        return masker.masked(self.failure.traceback, self.secrets) if self.failure else ""
 
     @property
     def node(self) -> str:

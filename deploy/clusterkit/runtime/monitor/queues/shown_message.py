@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime.contract import hidden_arguments, masking, parameters, previews
-from clusterkit.runtime.contract.masking import MASK
+from clusterkit.runtime.contract import parameters
+from clusterkit.runtime.masking import hidden_arguments, masker, previews
+from clusterkit.runtime.masking.masker import MASK
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,30 +28,30 @@ class Shown:
         self._headers, self._payload, self._recorded = headers, payload, recorded
         args, kwargs = _parts(payload)
         self._name(task := headers.get("task"))
-        mapped = masking.mapped_task(kwargs) if task in masking.MAPS else None
+        mapped = masker.mapped_task(kwargs) if task in masker.MAPS else None
         self._name(mapped)
         #: The values that a name identifies as secrets.
-        self.recognized = masking.secrets(self._headers, payload)
+        self.recognized = masker.secrets(self._headers, payload)
         unnamed = [args] if self._positions(task) is None else []
         unnamed += [kwargs.get("it")] if mapped and self._positions(mapped) is None else []
         #: Those, and the positional values of unknown parameters.
-        self.secrets = self.recognized + masking.values_of(unnamed)
+        self.secrets = self.recognized + masker.values_of(unnamed)
 
     def _name(self, task: object) -> None:
         """Add the recorded parameters of ``task`` to the headers, unless the message has its own."""
         is_recorded = isinstance(task, str) and task in self._recorded
-        if is_recorded and masking.sensitive_positions(self._headers, task) is None:
+        if is_recorded and masker.sensitive_positions(self._headers, task) is None:
             line = parameters.to_header({str(task): self._recorded[str(task)]})
             own = self._headers.get(parameters.HEADER) or ""
             self._headers = self._headers | {parameters.HEADER: f"{own}\n{line}"}
 
     def _positions(self, task: object) -> tuple[int, ...] | None:
         self._name(task)
-        return masking.sensitive_positions(self._headers, task)
+        return masker.sensitive_positions(self._headers, task)
 
     def texts(self) -> tuple[str, str]:
         """Return what is shown for the `ARGUMENT_HEADERS`."""
-        args, kwargs = masking.announced(self._headers, self._payload, is_received=True)
+        args, kwargs = masker.announced(self._headers, self._payload, is_received=True)
         has_args, has_kwargs = map(self._headers.get, ARGUMENT_HEADERS)
         return args or (f"({MASK})" if has_args else ""), kwargs or (f"{{{MASK}}}" if has_kwargs else "")
 
@@ -67,8 +68,8 @@ class Shown:
     def _call(self, task: object, args: Any, kwargs: Any, options: Any) -> list[Any]:
         texts = [options.get(name) if isinstance(options, dict) else None for name in ARGUMENT_HEADERS]
         shown = MASK if hidden_arguments.mask(kwargs, texts[1]) else self._keywords(kwargs)
-        if task in masking.MAPS and isinstance(shown, dict) and isinstance(items := kwargs.get("it"), list):
-            mapped = masking.mapped_task(kwargs)
+        if task in masker.MAPS and isinstance(shown, dict) and isinstance(items := kwargs.get("it"), list):
+            mapped = masker.mapped_task(kwargs)
             shown["it"] = [
                 self._positional(mapped, [item])[0]
                 if task == "celery.map"
@@ -89,17 +90,17 @@ class Shown:
     def value(self, value: Any) -> Any:
         """Return a JSON value of the message, masked. It may contain the signatures of other tasks."""
         if isinstance(value, list):
-            if previews.is_pair(value) and masking.is_sensitive(value[0]):
+            if previews.is_pair(value) and masker.is_sensitive(value[0]):
                 return [value[0], MASK]
             return list(map(self.value, value))
         if not isinstance(value, dict):
-            return masking.masked(value, self.secrets) if isinstance(value, str) else value
+            return masker.masked(value, self.secrets) if isinstance(value, str) else value
         own = {}
         if "args" in value:
             call = self._call(value.get("task"), value["args"], value.get("kwargs"), value.get("options"))
             own = dict(zip(("args", "kwargs"), call, strict=True))
         return {
-            key: own[key] if key in own else MASK if masking.is_sensitive(key) else self.value(item)
+            key: own[key] if key in own else MASK if masker.is_sensitive(key) else self.value(item)
             for key, item in value.items()
         }
 

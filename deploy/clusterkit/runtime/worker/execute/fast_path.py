@@ -29,11 +29,12 @@ from kombu.serialization import loads
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher, GreenDispatcher
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
-from clusterkit.runtime.contract import custom_properties, masking, notices, priority_order
+from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.attempts import FIELD, Attempt, Link, State
 from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker.execute import hand_over, runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner
 from clusterkit.runtime.worker.receive import validation
@@ -236,7 +237,7 @@ class Call:
     """The fields of `task-received`, if the task sends events."""
     events: tuple[str, ...] = ()
     """The JSON text of the task's events, up to the values that are known only after it has started."""
-    secrets: masking.Secrets = masking.NO_SECRETS
+    secrets: masker.Secrets = masker.NO_SECRETS
     """Those of the arguments, before the task can change them."""
 
     def start(self, now: float) -> None:
@@ -245,9 +246,9 @@ class Call:
         attempt.started = now
         attempt.waited = None if attempt.sent is None else max(now - attempt.sent, 0.0)
 
-    def ended(self, result: runs.Result, secrets: masking.Secrets) -> Ended:
+    def ended(self, result: runs.Result, secrets: masker.Secrets) -> Ended:
         """Return the values for the events of a task that has just succeeded, with ``secrets`` masked."""
-        attempt, usage, text = self.attempt, result.usage, masking.masked(result[1], secrets)
+        attempt, usage, text = self.attempt, result.usage, masker.masked(result[1], secrets)
         started = attempt.started or 0.0
         return self.events, started, time.time(), attempt.waited, usage.cpu, usage.memory, text, result[2]
 
@@ -328,9 +329,9 @@ def _prepare(call: Call, _: Shared) -> None:
 
 
 def _describe(call: Call, shared: Shared) -> None:
-    call.secrets = masking.secrets(call.headers, call.payload)
+    call.secrets = masker.secrets(call.headers, call.payload)
     if call.name in shared.with_events:
-        call.described = notices.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
+        call.described = masker.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
 
 
 def _encode(call: Call, shared: Shared) -> None:
@@ -366,7 +367,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     do as much of it as they can.
     """
     headers = call.headers
-    call.request[masking.Secrets] = call.secrets  # `wrappers` removes it; no header can have this key
+    call.request[masker.Secrets] = call.secrets  # `wrappers` removes it; no header can have this key
     call.start(time.time())
     result = runs.in_pool_process(
         fast_trace_task, call.name, headers["id"], call.request, call.payload, None, None
@@ -374,7 +375,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     failed, _, seconds = result
     if failed or seconds is None:
         return result, None
-    ended = call.ended(result, masking.running.get()) if call.events else None
+    ended = call.ended(result, masker.running.get()) if call.events else None
     name = headers.get("shadow") or call.name
     return runs.packed(result), (call.name, name, call.attempt.waited, seconds, ended, sender_of(headers))
 

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter, LoggingProxy
 
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
 from clusterkit.runtime.core.config.json_log import JsonLines
+from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 #: Enough of the shortest lines to fill `LONGEST_LOG`.
 _MAX_LINES: Final = 256
 #: Characters kept of a line until it is masked, so that the final cut splits no secret.
-_LONGEST: Final = LONGEST_LOG + masking.LOOKBEHIND
+_LONGEST: Final = LONGEST_LOG + masker.LOOKBEHIND
 #: The formatters that write a record's message unchanged. Any other may redact it.
 _STOCK: Final = frozenset({type(None), logging.Formatter, ColorFormatter, TaskFormatter, JsonLines})
 
@@ -116,10 +116,10 @@ def _write(original: Callable[[str | bytes], int], data: str | bytes) -> int:
 def text(lines: Lines) -> str:
     """Return the masked end of ``lines``. A line in a stock format has only its UTC time and its level."""
     texts: list[str] = []
-    left, secrets = LONGEST_LOG, masking.running.get()
+    left, secrets = LONGEST_LOG, masker.running.get()
     for created, level, line, _ in reversed(lines.copy()):
         label = f"{time.strftime('%H:%M:%S', time.gmtime(created))} {level} " if level else ""
-        texts.append(label + masking.masked(line, secrets, last=left))
+        texts.append(label + masker.masked(line, secrets, last=left))
         left -= len(label) + len(line) + 1
         if left <= 0:
             break

@@ -10,8 +10,8 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime.contract import hidden_arguments
 from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES
+from clusterkit.runtime.masking import hidden_arguments
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -23,12 +23,13 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.compat.results.ignored_results import REPLACED
 from clusterkit.runtime.compat.worker.request import BaseRequest, decoded_body, send_ack, send_reject
-from clusterkit.runtime.contract import attempts, masking, notices, size_limits
+from clusterkit.runtime.contract import attempts, size_limits
 from clusterkit.runtime.contract.attempts import LONGEST_LOG, LONGEST_VALUE, Attempt, State
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.headers import ENTRY, SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.store import periodic_runs, rejections
+from clusterkit.runtime.masking import error_texts, masker
 from clusterkit.runtime.worker.settle import failed_tasks
 
 if TYPE_CHECKING:
@@ -229,18 +230,18 @@ class EndingRequest(BaseRequest):
         super().__init__(*args, **options)
         is_again = bool(self.delivery_info["redelivered"])
         self.attempt = received(self.request_dict, decoded_body(self), self.hostname, redelivered=is_again)
-        self.secrets = masking.secrets(self.request_dict, decoded_body(self))  # the task may change the body
+        self.secrets = masker.secrets(self.request_dict, decoded_body(self))  # the task may change the body
         self._masked: dict[str, str] = {"": ""}
 
     def masked(self, text: str) -> str:
         """Return ``text`` masked, and no longer than `size_limits.shortened` would make it."""
         if text not in self._masked:  # the event, the attempt and the failed task's record repeat an error
-            self._masked[text] = size_limits.masked(text, self.secrets)
+            self._masked[text] = error_texts.masked(text, self.secrets)
         return self._masked[text]
 
     def masked_result(self, text: str) -> str:
         """Return the ``text`` of a result masked. Celery has already cut it."""
-        return masking.masked(text, self.secrets)
+        return masker.masked(text, self.secrets)
 
     @contextlib.contextmanager
     def ending(self) -> Iterator[Ending]:
@@ -316,7 +317,7 @@ class EndingRequest(BaseRequest):
 
     def described(self) -> dict[str, Any]:
         """Return the fields of the event `task-received`."""
-        return notices.described(self.request_dict, self.delivery_info.get("routing_key"), decoded_body(self))
+        return masker.described(self.request_dict, self.delivery_info.get("routing_key"), decoded_body(self))
 
     def _count_start(self) -> None:
         attempt = self.attempt

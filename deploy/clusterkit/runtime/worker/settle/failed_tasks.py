@@ -38,15 +38,15 @@ from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.compat.worker.request import send_reject
-from clusterkit.runtime.contract import masking
+from clusterkit.runtime.compute.calls import CALL
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE, PRIORITY
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.backoff import Backoff
-from clusterkit.runtime.core.builtin.calls import CALL
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.core.publish import connecting, priorities
 from clusterkit.runtime.core.store import rejections
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util import forks
 from clusterkit.runtime.worker.settle import republish
 
@@ -134,7 +134,7 @@ class _Entry:
 
 def copy_of(message: Message, failure: Failure) -> republish.Copy:
     """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
-    headers = {**message.headers, FAILURE: failure.to_header() | masking.for_failure_record(message.headers)}
+    headers = {**message.headers, FAILURE: failure.to_header() | masker.for_failure_record(message.headers)}
     if (priority := message.properties.get("priority")) is not None:
         headers[PRIORITY] = priority
     return republish.copy_of(message, headers, (FAILED, FAILED), priority=None)

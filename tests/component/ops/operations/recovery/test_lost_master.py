@@ -11,9 +11,9 @@ from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.health import checks
 from clusterkit.ops.operations.repair import store as repair
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract.store_election import Phase
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import catalogue, sentinels
+from clusterkit.runtime.monitor.store_election import Phase
 from clusterkit.runtime.remedies import Manual, Repair
 from tests.support.servers.resultstore import wait_until
 from tests.support.servers.storehosts import NEVER, StoreHosts

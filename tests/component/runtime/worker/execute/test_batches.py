@@ -19,9 +19,9 @@ from celery.exceptions import Reject
 from celery.worker import state
 
 from clusterkit.runtime.compat.worker import prefork
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.config.profiles import WAIT_VARIABLE
 from clusterkit.runtime.core.store import rejections
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker.execute import batch_job, batches, revokes, runs
 from clusterkit.runtime.worker.execute.runs import Progress
 from tests.support.fakes.steppedworker import TASKS, Start, Worker
@@ -365,7 +365,7 @@ MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batc
 #: The modules that measure a run, end its delivery and describe its attempt.
 MESSAGE_PATH |= {"runs", "ending", "attempts"}
 #: Those that find the secrets in its arguments.
-MESSAGE_PATH |= {"masking", "parameters", "secret_patterns"}
+MESSAGE_PATH |= {"masker", "parameters", "secret_patterns"}
 
 
 def test_a_parsed_message_crosses_at_most_fifteen_runtime_modules(start: Start) -> None:
@@ -445,7 +445,7 @@ def test_the_fast_path_masks_each_result_with_the_secrets_of_its_own_arguments(
         worker.until(lambda: worker.consumer.fast_path_count == 5)
     events = json.loads(f"[{','.join(worker.consumer.event_dispatcher.task_events)}]")
     results = {event["uuid"]: event["result"] for event in events if event["type"] == "task-succeeded"}
-    assert results == dict.fromkeys("ab", "None") | {f"login{n}": f"'{masking.MASK}'" for n in (1, 2, 3)}
+    assert results == dict.fromkeys("ab", "None") | {f"login{n}": f"'{masker.MASK}'" for n in (1, 2, 3)}
 
 
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:

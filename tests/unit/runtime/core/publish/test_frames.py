@@ -27,10 +27,10 @@ from kombu import Exchange, Queue, serialization
 
 from clusterkit.runtime.compat.app import call_path
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.core.publish import frames, pipeline
 from clusterkit.runtime.core.publish.frames import CapturingProducer, Maker, captured
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.masking import masker
 
 OPTIONS: list[dict[str, Any]] = [
     {},
@@ -216,7 +216,7 @@ def run(seed: str, *, in_bulk: bool) -> list[Any]:
                     if type(content.body) is str
                     else content.body
                 )
-                event = notices.described(content.headers, "", plain.args_body, is_received=False)
+                event = masker.described(content.headers, "", plain.args_body, is_received=False)
                 sent.append((plain.target, content._serialize_properties(), body, event["kwargs"]))
             except Exception as error:  # noqa: BLE001 - compared
                 sent.append(type(error))

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from celery.app.task import Context
 
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.core.store import masked_results
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor.history import results
 
 
@@ -24,10 +24,10 @@ from clusterkit.runtime.monitor.history import results
 )
 def test_masks_the_inventorys_secret(monkeypatch: pytest.MonkeyPatch, meta: dict[str, Any]) -> None:
     request = {"task": "any", "args": meta.get("args", []), "kwargs": {}}
-    monkeypatch.setattr(masking, "_variables", masking.Secrets(["another"]))
-    assert masked_results.shown(request, meta, masking.NO_SECRETS) == {}
-    monkeypatch.setattr(masking, "_variables", masking.Secrets(["s3cret"]))
-    stored = json.dumps(meta | masked_results.shown(request, meta, masking.NO_SECRETS)).encode()
+    monkeypatch.setattr(masker, "_variables", masker.Secrets(["another"]))
+    assert masked_results.shown(request, meta, masker.NO_SECRETS) == {}
+    monkeypatch.setattr(masker, "_variables", masker.Secrets(["s3cret"]))
+    stored = json.dumps(meta | masked_results.shown(request, meta, masker.NO_SECRETS)).encode()
     shown = str(results.parse(stored))
     assert "***" in shown
     assert "s3cret" not in shown
@@ -37,9 +37,9 @@ def test_the_failure_of_an_unknown_task_shows_no_positional_value() -> None:
     headers = {"task": "shop.unknown", "argsrepr": "('ann', 'hunter2')", "kwargsrepr": "{'tenant': 3}"}
     request = Context(headers, args=["ann", "hunter2"], kwargs={"tenant": 3})
     meta = {"status": "FAILURE", "result": {"exc_type": "DeadLetterError", "exc_message": ["rejected"]}}
-    stored = meta | masked_results.shown(request, meta, masking.NO_SECRETS)
-    shown = results.parse(json.dumps(stored | masked_results.summary(request, masking.NO_SECRETS)).encode())
+    stored = meta | masked_results.shown(request, meta, masker.NO_SECRETS)
+    shown = results.parse(json.dumps(stored | masked_results.summary(request, masker.NO_SECRETS)).encode())
     assert (shown.args, shown.kwargs) == ("(***)", "{'tenant': 3}")
     assert "rejected" in shown.error
     request.update({"clusterkit-parameters": "shop.unknown(user, note, tenant)"})
-    assert masked_results.shown(request, meta, masking.NO_SECRETS) == {}
+    assert masked_results.shown(request, meta, masker.NO_SECRETS) == {}

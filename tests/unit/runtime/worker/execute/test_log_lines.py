@@ -12,8 +12,8 @@ from queue import Queue
 import pytest
 from celery.utils.log import LoggingProxy
 
-from clusterkit.runtime.contract import masking
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
+from clusterkit.runtime.masking import masker
 from clusterkit.runtime.monitor import tracebacks
 from clusterkit.runtime.worker.execute import log_lines
 
@@ -75,15 +75,15 @@ def test_keeps_only_the_end(logger: logging.Logger, padding: int) -> None:
 
 @pytest.mark.parametrize("length", [5_000, 50_000])
 def test_a_cut_leaves_no_part_of_a_long_secret(logger: logging.Logger, length: int) -> None:
-    known = masking.Secrets(["a" * length + "s3cret"])
-    previous = masking.running.set(known)
+    known = masker.Secrets(["a" * length + "s3cret"])
+    previous = masker.running.set(known)
     try:
         lines = log_lines.begin()
         for _ in range(3):
             logger.error("using %s", *known)
         text = log_lines.text(lines)
     finally:
-        masking.running.reset(previous)
+        masker.running.reset(previous)
     assert text[9:] == "ERROR ***"
 
 

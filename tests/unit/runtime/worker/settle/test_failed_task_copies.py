@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 from celery.exceptions import MaxRetriesExceededError
 
-from clusterkit.runtime.contract import masking, size_limits
 from clusterkit.runtime.contract.failure_record import Failure
 from clusterkit.runtime.contract.headers import ORIGIN
 from clusterkit.runtime.core.store.rejections import Recorder
+from clusterkit.runtime.masking import error_texts, masker
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message
 from clusterkit.runtime.monitor.queues.replay import for_replay
@@ -37,7 +37,7 @@ def exhausted_retries(argument: str) -> MaxRetriesExceededError:
 @pytest.mark.parametrize("argument", ["s3cret", "'\"] args: s3cret"])
 def test_a_failure_omits_the_arguments_in_max_retries_exceeded(argument: str) -> None:
     request: Any = SimpleNamespace(hostname="cpu@h1", delivery_info={"routing_key": "cpu"})
-    request.masked = lambda text: size_limits.masked(text, masking.NO_SECRETS)
+    request.masked = lambda text: error_texts.masked(text, masker.NO_SECRETS)
     error, later = exhausted_retries(argument), LookupError("raised later")
     later.__cause__ = error
     failure = describe(request, error, "".join(traceback.format_exception(later)))

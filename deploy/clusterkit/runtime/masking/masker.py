@@ -25,13 +25,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from clusterkit.runtime.contract import hidden_arguments, parameters, previews, secret_patterns, secret_values
+from clusterkit.runtime.contract import parameters
+from clusterkit.runtime.masking import hidden_arguments, previews, secret_patterns, secret_values
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
 Secrets: TypeAlias = secret_values.Secrets
 MASK: Final = previews.MASK
+_DELAY_PREFIX: Final = re.compile(r"^(?:[01]\.){28}")
 #: Names the variables whose values are secrets. `@NAME` is a variable with the path of a secret file.
 VARIABLE: Final = "CLUSTERKIT_MASKED_VARIABLES"
 #: The built-in tasks that call the signature `task` for each item of `it`.
@@ -396,3 +398,27 @@ def _is_replaced(header: str, value: Any, known: Secrets) -> bool:
     is_unfit = bool(known) or "..." in header
     has_both = is_unfit and bool(header) and isinstance(value, _NESTED) and bool(value)
     return has_both and hidden_arguments.mask(value, header) is None
+
+
+def described(
+    headers: Mapping[str, Any], routing_key: str | None, body: Any = None, *, is_received: bool = True
+) -> dict[str, Any]:
+    """Return the fields of `task-sent` and `task-received` for a message of protocol 2.
+
+    ``body`` is decoded, if it is available. Secrets are masked, and what the caller hid stays hidden.
+    `published` identifies the message among those with the same task id.
+    """
+    get = headers.get
+    args, kwargs = announced(headers, body, is_received=is_received)
+    return {
+        "name": get("shadow") or get("task"),
+        "args": args,
+        "kwargs": kwargs,
+        "root_id": get("root_id"),
+        "parent_id": get("parent_id"),
+        "retries": get("retries", 0),
+        "eta": get("eta") or None,
+        "expires": get("expires") or None,
+        "queue": _DELAY_PREFIX.sub("", routing_key or ""),
+        "published": get("clusterkit-sent"),
+    }

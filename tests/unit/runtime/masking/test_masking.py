@@ -11,8 +11,9 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from clusterkit.runtime.contract import masking, notices, parameters, secret_patterns, size_limits
+from clusterkit.runtime.contract import parameters, size_limits
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE
+from clusterkit.runtime.masking import error_texts, masker, secret_patterns
 
 SECRET = "s3cret/'\"\\ é"
 
@@ -37,7 +38,7 @@ def message(*args: Any, **kwargs: Any) -> tuple[dict[str, Any], Any]:
 )
 def test_an_id_that_celery_cuts_off_is_shown(args: tuple[Any, ...]) -> None:
     headers, body = message(*args)
-    shown, _ = masking.arguments(headers, body)
+    shown, _ = masker.arguments(headers, body)
     assert "cus_1" not in headers["argsrepr"]
     assert "'cus_1'" in shown
     assert len(shown) <= LONGEST_VALUE
@@ -45,9 +46,9 @@ def test_an_id_that_celery_cuts_off_is_shown(args: tuple[Any, ...]) -> None:
 
 def test_ordinary_arguments_and_a_callers_own_text_are_unchanged() -> None:
     headers, body = message(1, "a", max_tokens=5, tokenizer="b")
-    assert masking.arguments(headers, body) == ("(1, 'a')", "{'max_tokens': 5, 'tokenizer': 'b'}")
+    assert masker.arguments(headers, body) == ("(1, 'a')", "{'max_tokens': 5, 'tokenizer': 'b'}")
     headers, body = message("x" * 9_000, "cus_1", password=SECRET, user="ann")
-    assert masking.arguments(headers | {"argsrepr": "(...)", "kwargsrepr": "{}"}, body) == ("(...)", "{}")
+    assert masker.arguments(headers | {"argsrepr": "(...)", "kwargsrepr": "{}"}, body) == ("(...)", "{}")
 
 
 @pytest.mark.parametrize(
@@ -57,7 +58,7 @@ def test_ordinary_arguments_and_a_callers_own_text_are_unchanged() -> None:
 @pytest.mark.parametrize("has_body", [True, False])
 def test_masks_a_value_by_its_key(key: str, value: Any, has_body: bool) -> None:
     headers, body = message(user="ann", options={key: value})
-    _, shown = masking.arguments(headers, body if has_body else None)
+    _, shown = masker.arguments(headers, body if has_body else None)
     assert shown.startswith(f"{{'user': 'ann', 'options': {{'{key}': '***'")
     assert not {"7", "3"} & set(shown)
 
@@ -65,8 +66,8 @@ def test_masks_a_value_by_its_key(key: str, value: Any, has_body: bool) -> None:
 def test_masks_a_positional_argument_by_its_parameter() -> None:
     headers, body = message("ann", "123", "last")
     headers[parameters.HEADER] = "task(user, /, password, more=..., *, token=...)"
-    assert masking.arguments(headers, body)[0] == "('ann', '***', 'last')"
-    assert masking.arguments(headers, None)[0] == "(***)"
+    assert masker.arguments(headers, body)[0] == "('ann', '***', 'last')"
+    assert masker.arguments(headers, None)[0] == "(***)"
 
 
 @pytest.mark.parametrize(
@@ -74,8 +75,8 @@ def test_masks_a_positional_argument_by_its_parameter() -> None:
     [str, repr, json.dumps, lambda text: repr(ValueError(repr(text))), lambda text: urlencode({"q": text})],
 )
 def test_masks_a_secret_that_a_text_repeats(repeat: Any) -> None:
-    known = masking.secrets(*message([{"credentials": {"key": SECRET, "pin": 1}}]))
-    text = masking.masked(f"1 of {repeat(SECRET)}", known)
+    known = masker.secrets(*message([{"credentials": {"key": SECRET, "pin": 1}}]))
+    text = masker.masked(f"1 of {repeat(SECRET)}", known)
     assert text.startswith("1 of ")
     assert "***" in text
     assert "s3cret" not in text
@@ -93,20 +94,20 @@ def test_masks_a_secret_that_a_text_repeats(repeat: Any) -> None:
     ],
 )
 def test_masks_an_assignment_in_any_text(text: str, expected: str) -> None:
-    assert masking.masked(text) == masking.masked(expected) == expected
+    assert masker.masked(text) == masker.masked(expected) == expected
 
 
 @pytest.mark.parametrize("count", [1, 30])
 def test_finds_the_secrets_of_records_with_different_keys(count: int) -> None:
     records = [{"id": number, f"token{number % count}": f"value{number}"} for number in range(60)]
-    assert masking.secrets(*message([{"id": 0}, *records])) == {f"value{number}" for number in range(60)}
+    assert masker.secrets(*message([{"id": 0}, *records])) == {f"value{number}" for number in range(60)}
 
 
 def test_the_list_of_keys_can_be_extended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masking, "_names", secret_patterns.Names(secret_patterns.KEYS))
-    assert masking.secrets(*message(tax_id="1", token="2")) == {"2"}
-    masking.extend(["tax-id"])
-    assert set(masking.secrets(*message(tax_id="1", token="2"))) == {"1", "2"}
+    monkeypatch.setattr(masker, "_names", secret_patterns.Names(secret_patterns.KEYS))
+    assert masker.secrets(*message(tax_id="1", token="2")) == {"2"}
+    masker.extend(["tax-id"])
+    assert set(masker.secrets(*message(tax_id="1", token="2"))) == {"1", "2"}
 
 
 def test_accepts_objects_that_only_pickle_can_send() -> None:
@@ -119,21 +120,21 @@ def test_accepts_objects_that_only_pickle_can_send() -> None:
 
     token = uuid4()
     sent = Celery(set_as_current=False).amqp.as_task_v2("id", "task", (Array(),), {"token": token})
-    assert masking.secrets(sent.headers, sent.body) == {str(token)}
-    assert masking.arguments(sent.headers, sent.body)[1] == "{'token': '***'}"
+    assert masker.secrets(sent.headers, sent.body) == {str(token)}
+    assert masker.arguments(sent.headers, sent.body)[1] == "{'token': '***'}"
 
 
 def test_accepts_malformed_and_circular_bodies() -> None:
     circle: dict[str, Any] = {}
     circle["token"] = circle["next"] = circle
     for body in (None, 1, "text", [], [1], [1, 2], {"args": 1}, [[circle], circle]):
-        masking.arguments({"task": [], "argsrepr": "(...)", "kwargsrepr": 1}, body)
+        masker.arguments({"task": [], "argsrepr": "(...)", "kwargsrepr": 1}, body)
 
 
 @pytest.mark.parametrize("key", ["tokens", "refreshTokens", "access_tokens", "api_keys", "cookies"])
 def test_masks_a_plural_key(key: str) -> None:
-    assert masking.arguments(*message(**{key: [SECRET]}))[1] == f"{{'{key}': '***'}}"
-    assert masking.masked(f"{key}=[1, 2] total_tokens=3") == f"{key}=*** total_tokens=3"
+    assert masker.arguments(*message(**{key: [SECRET]}))[1] == f"{{'{key}': '***'}}"
+    assert masker.masked(f"{key}=[1, 2] total_tokens=3") == f"{key}=*** total_tokens=3"
 
 
 @pytest.mark.parametrize(
@@ -150,15 +151,15 @@ def test_masks_a_plural_key(key: str) -> None:
     ],
 )
 def test_masks_an_http_header_in_any_text(text: str, expected: str) -> None:
-    assert masking.masked(text) == masking.masked(expected) == expected
+    assert masker.masked(text) == masker.masked(expected) == expected
 
 
 @pytest.mark.parametrize("value", [SECRET, 7, SECRET * 900], ids=["text", "short", "long"])
 def test_masks_a_value_in_a_list_of_pairs(value: Any) -> None:
     pairs = [("Accept", "json"), ("Authorization", value), ("Your password", "Dear Ann")]
     headers, body = message(pairs, ["token", "name"])
-    assert masking.secrets(headers, body) == {str(value)}
-    assert masking.arguments(headers, body)[0] == (
+    assert masker.secrets(headers, body) == {str(value)}
+    assert masker.arguments(headers, body)[0] == (
         "([['Accept', 'json'], ['Authorization', '***'], ['Your password', 'Dear Ann']], ['token', 'name'])"
     )
 
@@ -169,14 +170,14 @@ def test_masks_the_items_of_a_map_by_the_parameters_of_its_task(name: str, value
     is_map = name == "celery.map"
     headers, body = message(task={"task": "login"}, it=[value if is_map else ("ann", value)])
     headers |= {"task": name, parameters.HEADER: "login(password)" if is_map else "login(user, password)"}
-    assert masking.secrets(headers, body) == {str(value)}
+    assert masker.secrets(headers, body) == {str(value)}
     shown = "'***'" if is_map else "['ann', '***']"
-    assert masking.arguments(headers, body)[1] == f"{{'task': {{'task': 'login'}}, 'it': [{shown}]}}"
-    assert masking.arguments(headers, None)[1] == "{***}"
+    assert masker.arguments(headers, body)[1] == f"{{'task': {{'task': 'login'}}, 'it': [{shown}]}}"
+    assert masker.arguments(headers, None)[1] == "{***}"
     headers[parameters.HEADER] = "login(user, page)"
     headers["id"] = str(uuid4())  # another message
-    assert not masking.secrets(headers, body)
-    assert masking.arguments(headers, None)[1] == headers["kwargsrepr"]
+    assert not masker.secrets(headers, body)
+    assert masker.arguments(headers, None)[1] == headers["kwargsrepr"]
 
 
 @pytest.mark.parametrize("items", [None, 1, [1, [], {"a": 1}]])
@@ -184,13 +185,13 @@ def test_masks_the_items_of_a_map_by_the_parameters_of_its_task(name: str, value
 def test_accepts_a_malformed_map(task: Any, items: Any) -> None:
     headers, body = message(task=task, it=items)
     headers |= {"task": "celery.starmap", parameters.HEADER: "login(password)"}
-    assert masking.arguments(headers, body)[1] == headers["kwargsrepr"]
+    assert masker.arguments(headers, body)[1] == headers["kwargsrepr"]
 
 
 @pytest.mark.parametrize("repeat", [repr, lambda value: repr(ValueError(f"{value}"))])
 def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
     value = b"s3cret\xff\xc3\xa9"
-    assert "s3cret" not in masking.masked(repeat(value), masking.secrets({}, ((), {"token": value})))
+    assert "s3cret" not in masker.masked(repeat(value), masker.secrets({}, ((), {"token": value})))
 
 
 @pytest.mark.parametrize(
@@ -227,7 +228,7 @@ def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
     ],
 )
 def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
-    assert masking.masked(text) == masking.masked(expected) == expected
+    assert masker.masked(text) == masker.masked(expected) == expected
 
 
 @pytest.mark.parametrize(
@@ -246,9 +247,9 @@ def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
     ],
 )
 def test_changes_no_unrelated_value(text: str) -> None:
-    known = masking.secrets(*message(next_token=2045, tokens=["customer", "order-12"]))
-    assert masking.masked(text, known) == text
-    assert masking.masked("2045, customer\\norder-12.", known) == "***, ***\\n***."
+    known = masker.secrets(*message(next_token=2045, tokens=["customer", "order-12"]))
+    assert masker.masked(text, known) == text
+    assert masker.masked("2045, customer\\norder-12.", known) == "***, ***\\n***."
 
 
 @pytest.mark.parametrize("others", [0, 300])
@@ -262,47 +263,47 @@ def test_changes_no_unrelated_value(text: str) -> None:
 )
 def test_an_ellipsis_in_prose_is_not_a_cut(text: str, others: int) -> None:
     url = "postgres://app:s3cretpassword@db.example.org/production"
-    known = masking.Secrets([url, "30f1c2d4e5", *(f"other{number}" for number in range(others))])
-    assert masking.masked(text, known) == text
-    assert masking.masked(f"'{url[:14]}...{url[-30:]}'", known) == "'***...***'"
+    known = masker.Secrets([url, "30f1c2d4e5", *(f"other{number}" for number in range(others))])
+    assert masker.masked(text, known) == text
+    assert masker.masked(f"'{url[:14]}...{url[-30:]}'", known) == "'***...***'"
 
 
 def test_masks_a_cut_secret_that_is_escaped_among_many() -> None:
-    known = masking.Secrets(["a/s3cretpassword/b", *(f"other{number}" for number in range(300))])
-    assert masking.masked("q=a%2Fs3cretpass...", known) == "q=a%2F***..."
+    known = masker.Secrets(["a/s3cretpassword/b", *(f"other{number}" for number in range(300))])
+    assert masker.masked("q=a%2Fs3cretpass...", known) == "q=a%2F***..."
 
 
 def test_masks_a_urls_password_that_an_error_repeats() -> None:
-    known = masking.secrets(*message("postgres://app:p%40ssw0rd@db"))
-    assert masking.masked("p@ssw0rd is wrong for app", known) == "*** is wrong for app"
+    known = masker.secrets(*message("postgres://app:p%40ssw0rd@db"))
+    assert masker.masked("p@ssw0rd is wrong for app", known) == "*** is wrong for app"
 
 
 @pytest.mark.parametrize("form", ["tok{:029x}", "{:016x}:APA/+=", "Bearer {:016x}", "Push[{:016x}]"])
 def test_finds_each_of_many_secrets(form: str) -> None:
     tokens = [form.format(number * 7_919**3) for number in range(1, 5_000)]
-    known = masking.secrets(*message(tokens=tokens))
+    known = masker.secrets(*message(tokens=tokens))
     text = f"cus_1 {tokens[-2:]} /bot{tokens[9]}/ {urlencode({'q': tokens[5]})}"
-    assert masking.masked(text, known) == "cus_1 ['***', '***'] /bot***/ q=***"
+    assert masker.masked(text, known) == "cus_1 ['***', '***'] /bot***/ q=***"
 
 
 def test_searches_a_received_message_once_and_a_sent_one_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    searches, search = [], masking._search
-    monkeypatch.setattr(masking, "_search", lambda *call: searches.append(call) or search(*call))
+    searches, search = [], masker._search
+    monkeypatch.setattr(masker, "_search", lambda *call: searches.append(call) or search(*call))
     headers, body = message(token="first", note="second")
     headers[parameters.HEADER] = "task(token, note)"
-    notices.described(headers, "default", body)
-    assert masking.secrets(dict(headers), json.loads(json.dumps(body))) == {"first"}
+    masker.described(headers, "default", body)
+    assert masker.secrets(dict(headers), json.loads(json.dumps(body))) == {"first"}
     assert len(searches) == 1
     body[1]["token"], headers["kwargsrepr"] = "second", "{'token': 'second', 'note': 'second'}"
-    assert "second" not in notices.described(headers, "default", body, is_received=False)["kwargs"]
+    assert "second" not in masker.described(headers, "default", body, is_received=False)["kwargs"]
 
 
 def test_searches_only_the_parts_of_an_error_that_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    lengths, spans = [], masking._names.spans
-    monkeypatch.setattr(masking._names, "spans", lambda text: lengths.append(len(text)) or spans(text))
+    lengths, spans = [], masker._names.spans
+    monkeypatch.setattr(masker._names, "spans", lambda text: lengths.append(len(text)) or spans(text))
     tokens = [f"s3cret{number:020}" for number in range(20_000)]
-    text = size_limits.masked(
-        ", ".join(f"{token}:" for token in tokens), masking.secrets({}, ((), {"tokens": tokens}))
+    text = error_texts.masked(
+        ", ".join(f"{token}:" for token in tokens), masker.secrets({}, ((), {"tokens": tokens}))
     )
     assert 0 < sum(lengths) < 2 * size_limits.LONGEST_TEXT
     assert set(text.partition("\n")[0] + text.rpartition("\n")[2]) <= set("*:, ")
@@ -310,24 +311,24 @@ def test_searches_only_the_parts_of_an_error_that_are_kept(monkeypatch: pytest.M
 
 def test_a_process_without_the_tasks_code_reports_no_positional_arguments() -> None:
     headers, body = message("ann", "s3cret", note="a")
-    assert masking.announced(headers, body, is_received=False) == ("", "{'note': 'a'}")
-    assert masking.announced(headers, None, is_received=False)[0] == ""
-    assert masking.announced(headers | {"argsrepr": "(own)"}, body, is_received=False)[0] == "(own)"
+    assert masker.announced(headers, body, is_received=False) == ("", "{'note': 'a'}")
+    assert masker.announced(headers, None, is_received=False)[0] == ""
+    assert masker.announced(headers | {"argsrepr": "(own)"}, body, is_received=False)[0] == "(own)"
     headers[parameters.HEADER] = "task(user, password, note=...)"
-    assert masking.announced(headers, body, is_received=False)[0] == "('ann', '***')"
-    assert masking.announced(*message("s3cret", note="s3cret"), is_received=False) == ("", "{'note': '***'}")
+    assert masker.announced(headers, body, is_received=False)[0] == "('ann', '***')"
+    assert masker.announced(*message("s3cret", note="s3cret"), is_received=False) == ("", "{'note': '***'}")
     headers, body = message(task={"task": "login"}, it=["s3cret"])
-    assert masking.announced(headers | {"task": "celery.map"}, body, is_received=False) == ("()", "")
+    assert masker.announced(headers | {"task": "celery.map"}, body, is_received=False) == ("()", "")
 
 
 def test_masks_the_values_of_the_inventorys_secrets(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("first line\nsecond line\n")
-    monkeypatch.setattr(masking, "_variables", masking.NO_SECRETS)
-    variables = {"A": "s3cret", "B": str(tmp_path / "key"), "C": "plain", masking.VARIABLE: "A @B UNSET"}
+    monkeypatch.setattr(masker, "_variables", masker.NO_SECRETS)
+    variables = {"A": "s3cret", "B": str(tmp_path / "key"), "C": "plain", masker.VARIABLE: "A @B UNSET"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    masking.read_variables()
-    assert masking.masked("s3cret, second line, plain") == "***, ***, plain"
+    masker.read_variables()
+    assert masker.masked("s3cret, second line, plain") == "***, ***, plain"
 
 
 @pytest.mark.parametrize("name", ["args", "kwargs"])
@@ -337,5 +338,5 @@ def test_a_long_text_of_the_caller_hides_the_arguments(name: str) -> None:
         return message(records) if name == "args" else message(records=records)
 
     headers, body = call("private")
-    assert "private" in "".join(masking.arguments(headers, body))
-    assert "private" not in "".join(masking.arguments(call("hidden")[0], body))
+    assert "private" in "".join(masker.arguments(headers, body))
+    assert "private" not in "".join(masker.arguments(call("hidden")[0], body))

@@ -18,13 +18,14 @@ from kombu.serialization import dumps
 
 from clusterkit.ops.state import audit
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import masking, notices, parameters, size_limits
+from clusterkit.runtime.contract import notices, parameters, size_limits
 from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.masking import error_texts, masker
 from clusterkit.runtime.monitor.queues import replay
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message, Publisher
 from tests.support.inputs import planted
-from tests.unit.runtime.contract.test_masking import message
+from tests.unit.runtime.masking.test_masking import message
 
 HALF = size_limits.LONGEST_TEXT // 2
 #: The ways in which a text names a secret that the masker does not know.
@@ -32,17 +33,17 @@ NAMED = (
     *("postgres://app:{}@db", "https://example.org/?token={}&page=2", "{{'password': '{}'}}"),
     *('{{"secretKey": "{}"}}', "Authorization: Bearer {}\n", "password: {}", "--api-key {}"),
 )
-Cut = Callable[[str, masking.Secrets], str]
+Cut = Callable[[str, masker.Secrets], str]
 #: Name -> the function that cuts and masks, and the characters that it keeps of the start or of the end.
 CUTS: dict[str, tuple[Cut, int, int]] = {
-    "start": (lambda text, known: masking.masked(text, known, first=2_000), 2_000, 0),
-    "end": (lambda text, known: masking.masked(text, known, last=4_096), 0, 4_096),
-    "before the middle": (size_limits.masked, HALF - 40, 0),
-    "after the middle": (size_limits.masked, 0, HALF - 40),
-    "before a stored gap": (lambda text, known: masking.masked(size_limits.shortened(text), known), HALF, 0),
-    "after a stored gap": (lambda text, known: masking.masked(size_limits.shortened(text), known), 0, HALF),
-    "Celery's": (lambda text, known: masking.masked(saferepr(text, 1_024), known), 1_024, 0),
-    "an argument's": (lambda text, known: masking.arguments(*message(text, tokens=list(known)))[0], 1_890, 0),
+    "start": (lambda text, known: masker.masked(text, known, first=2_000), 2_000, 0),
+    "end": (lambda text, known: masker.masked(text, known, last=4_096), 0, 4_096),
+    "before the middle": (error_texts.masked, HALF - 40, 0),
+    "after the middle": (error_texts.masked, 0, HALF - 40),
+    "before a stored gap": (lambda text, known: masker.masked(size_limits.shortened(text), known), HALF, 0),
+    "after a stored gap": (lambda text, known: masker.masked(size_limits.shortened(text), known), 0, HALF),
+    "Celery's": (lambda text, known: masker.masked(saferepr(text, 1_024), known), 1_024, 0),
+    "an argument's": (lambda text, known: masker.arguments(*message(text, tokens=list(known)))[0], 1_890, 0),
 }
 
 
@@ -58,9 +59,9 @@ def test_no_cut_leaves_a_part_of_a_secret(generator: random.Random, name: str, o
     tokens = [f"{generator.getrandbits(128):032x}" for _ in range(others)]
     for _ in range(100):
         secret = planted.secret(generator, generator.choice([3, 10, 100, 400]))
-        known = masking.Secrets([*tokens, secret])
+        known = masker.Secrets([*tokens, secret])
         if generator.choice([False, "stored" not in name]):
-            secret, known = generator.choice(NAMED).format(secret), masking.Secrets(tokens)
+            secret, known = generator.choice(NAMED).format(secret), masker.Secrets(tokens)
         kept = generator.randrange(min(len(secret), 900))
         before, after = (size - kept - 1 if size else 20_000 for size in (first, last))
         shown = cut(f"{'x' * before}/{secret} {'y' * after}".replace("/--", " --"), known)
@@ -90,7 +91,7 @@ def test_a_deployments_output_has_no_part_of_a_variable(
         )
         with pytest.raises(pydantic.ValidationError) as caught:
             Settings.model_validate({"signer": secret})
-        shown = masking.masked(f"{caught.value}\nusing {escape(secret)}", [secret])
+        shown = masker.masked(f"{caught.value}\nusing {escape(secret)}", [secret])
         assert not planted.leaks({secret: shown})
         assert "port\n  Field required" in shown
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from celery.utils import saferepr
 
-from clusterkit.runtime.contract import hidden_arguments
+from clusterkit.runtime.masking import hidden_arguments
 
 
 @pytest.mark.parametrize(("count", "more"), [(100, {}), (100, {"tags": [1], "size": {}}), (3, {"tags": [1]})])

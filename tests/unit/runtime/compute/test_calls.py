@@ -16,9 +16,9 @@ from celery.exceptions import Ignore, Reject, Retry
 from kombu.utils import json
 
 from clusterkit.runtime import configure
+from clusterkit.runtime.compute import call_values, calls
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import CALL_ENCODING
-from clusterkit.runtime.core.builtin import call_values, calls
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels
@@ -90,7 +90,7 @@ def test_public_functions_of_opted_in_modules_are_allowed() -> None:
         "tasks.compute:checked",
         "tasks.compute:fibonacci.run",
         "tasks.text:count_words",
-        "clusterkit.runtime.core.builtin.calls:resolve",
+        "clusterkit.runtime.compute.calls:resolve",
         "celery.app.base:Celery",
     ],
 )

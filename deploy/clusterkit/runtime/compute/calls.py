@@ -33,12 +33,9 @@ from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
-from clusterkit.runtime.contract import size_limits
-from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
-from clusterkit.runtime.core.builtin import attachments, call_values
-from clusterkit.runtime.core.builtin.attachments import Encoded
-from clusterkit.runtime.core.builtin.call_values import (
+from clusterkit.runtime.compute import attachments, call_values
+from clusterkit.runtime.compute.attachments import Encoded
+from clusterkit.runtime.compute.call_values import (
     EXACT,
     PICKLED,
     PLAIN,
@@ -47,6 +44,9 @@ from clusterkit.runtime.core.builtin.call_values import (
     Encoding,
     Whole,
 )
+from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError

@@ -17,13 +17,13 @@ from kombu import serialization
 from kombu.utils.encoding import ensure_bytes
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-#: The serializer of a message whose last positional argument is `bytes`, and its content type.
+#: The serializer of a message whose last positional argument is `bytes`.
 SERIALIZER: Final = "clusterkit-call"
-CONTENT_TYPE: Final = "application/x-clusterkit-call"
 #: The `__type__` of the envelope that stands for an attachment.
 MARKER: Final = "clusterkit.attachment"
 #: Bytes from which a value is attached. Below that, Base64 costs less than another request to the store.
@@ -96,7 +96,7 @@ def as_argument(attached: Sequence[bytes]) -> tuple[str, tuple[bytes | str, ...]
 
 def register() -> None:
     """Register `SERIALIZER` with kombu."""
-    serialization.register(SERIALIZER, _dumps, _loads, CONTENT_TYPE, "binary")
+    serialization.register(SERIALIZER, _dumps, _loads, CALL_CONTENT_TYPE, "binary")
 
 
 def _dumps(body: Any) -> bytes:

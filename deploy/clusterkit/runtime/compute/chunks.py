@@ -7,7 +7,7 @@ from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from clusterkit.runtime.core.builtin.attachments import NOTHING, Encoded
+from clusterkit.runtime.compute.attachments import NOTHING, Encoded
 
 if TYPE_CHECKING:
     from collections.abc import Callable

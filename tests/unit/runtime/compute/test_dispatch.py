@@ -22,12 +22,13 @@ from celery import Celery
 from celery.backends.base import Backend
 from kombu import compression, serialization
 
+from clusterkit.runtime.compute import attachments, call_values, calls
+from clusterkit.runtime.compute.chunks import Chunk
+from clusterkit.runtime.compute.dispatch import Dispatcher
+from clusterkit.runtime.compute.executor import CallFuture, _Submitted, _Work
 from clusterkit.runtime.configuration import configure, protect
-from clusterkit.runtime.core.builtin import attachments, call_values, calls
-from clusterkit.runtime.core.publish.chunks import Chunk
-from clusterkit.runtime.core.publish.dispatch import Dispatcher
+from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
-from clusterkit.runtime.executor import CallFuture, _Submitted, _Work
 
 
 class Store:
@@ -310,7 +311,7 @@ def test_a_large_array_is_sent_as_raw_bytes(dispatcher: Dispatcher, method: str 
     dispatcher._options["compression"] = method
     body = compression.decompress(sent_body(dispatcher), method) if method else sent_body(dispatcher)
     assert body.endswith(ARRAY.tobytes())
-    args, _, _ = serialization.loads(body, attachments.CONTENT_TYPE, "binary")
+    args, _, _ = serialization.loads(body, CALL_CONTENT_TYPE, "binary")
     assert np.array_equal(argument_of(args), ARRAY)
 
 

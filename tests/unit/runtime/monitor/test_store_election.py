@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from clusterkit.runtime.contract.store_election import Election, Phase, Position, Sentinel, Store, elect
 from clusterkit.runtime.monitor.catalogue.store_servers import Recovery, StoreDamage, Stores
+from clusterkit.runtime.monitor.store_election import Election, Phase, Position, Sentinel, Store, elect
 
 LOST = Store("a", Phase.SILENT)
 B = Store("b", Phase.SERVING, "a", 0, is_linked=False, position=Position(2, 7, 5), is_saved=True)

@@ -13,7 +13,7 @@ from itertools import compress
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_plus, unquote
 
-from clusterkit.runtime.contract import secret_patterns
+from clusterkit.runtime.masking import secret_patterns
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -23,9 +23,9 @@ from kombu.utils import json as kombu_json
 
 from clusterkit.runtime import script
 from clusterkit.runtime.compat.app import numpy_types
+from clusterkit.runtime.compute import attachments, call_values, calls
+from clusterkit.runtime.compute.call_values import EXACT, PICKLED
 from clusterkit.runtime.contract import numpy_values
-from clusterkit.runtime.core.builtin import attachments, call_values, calls
-from clusterkit.runtime.core.builtin.call_values import EXACT, PICKLED
 from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 

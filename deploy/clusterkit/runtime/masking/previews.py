@@ -27,7 +27,7 @@ _SHORT: Final = frozenset({float, bool, type(None)})
 def of(value: Any, is_sensitive: Callable[[object], bool], mask: Callable[..., str]) -> str:
     """Return the `repr` of ``value`` in about 1,900 characters, without the values of sensitive keys.
 
-    ``mask`` is `masking.masked`. It is applied only to the texts that are cut: the caller masks the rest.
+    ``mask`` is `masker.masked`. It is applied only to the texts that are cut: the caller masks the rest.
     """
     return _Preview(is_sensitive, mask).text(value, _BUDGET, _LEVELS)
 

@@ -12,12 +12,19 @@ from celery import Celery
 
 from clusterkit.runtime import client, configure
 from clusterkit.runtime.bulk import Submission, submit_many
-from clusterkit.runtime.core.builtin import call_values
-from clusterkit.runtime.core.builtin.attachments import Encoded
-from clusterkit.runtime.core.publish.dispatch import Dispatcher
+from clusterkit.runtime.compute import call_values
+from clusterkit.runtime.compute.attachments import Encoded
+from clusterkit.runtime.compute.dispatch import Dispatcher
+from clusterkit.runtime.compute.executor import (
+    CallFuture,
+    ClusterExecutor,
+    _Calls,
+    _Mapped,
+    _Submitted,
+    _Work,
+)
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.executor import CallFuture, ClusterExecutor, _Calls, _Mapped, _Submitted, _Work
 from tasks import compute
 
 

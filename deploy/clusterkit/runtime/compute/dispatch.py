@@ -29,9 +29,9 @@ from celery.states import READY_STATES
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compute import attachments, call_values, calls
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
-from clusterkit.runtime.core.builtin import attachments, call_values, calls
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-    from clusterkit.runtime.core.publish.chunks import Chunk, Outcomes, Work
+    from clusterkit.runtime.compute.chunks import Chunk, Outcomes, Work
     from clusterkit.runtime.core.store import backend
 
 logger: logging.Logger = get_logger(__name__)

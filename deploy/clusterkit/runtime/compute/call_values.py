@@ -28,9 +28,9 @@ from zoneinfo import ZoneInfo
 
 from kombu.utils import json as kombu_json
 
+from clusterkit.runtime.compute import attachments
+from clusterkit.runtime.compute.attachments import Encoded, in_base64
 from clusterkit.runtime.contract import numpy_values
-from clusterkit.runtime.core.builtin import attachments
-from clusterkit.runtime.core.builtin.attachments import Encoded, in_base64
 from clusterkit.runtime.errors import NotCallableError
 
 if TYPE_CHECKING:
