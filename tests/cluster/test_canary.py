@@ -23,6 +23,7 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.store import node_reports
 from tests.support.clusters.load import (
     SOURCE,
     Load,
@@ -251,7 +252,7 @@ def test_correct_release_with_a_new_task_and_keyword_fails_nothing(site: Site) -
     with traffic(site) as load, ThreadPoolExecutor(1) as pool, session.store(cluster.model) as store:
         releasing = pool.submit(cluster.make, "cluster-release", "ALLOW_STOPPED=1", "JSON=1")
         while wait([releasing], timeout=counters.INTERVAL / 2).not_done:
-            for node, report in counters.read(store).items():
+            for node, report in node_reports.read(store).items():
                 deferred[node] = sum(task.incompatible for task in report.tasks.values())
     done, app = releasing.result(), cluster.producer()
     for number in range(1, CHORDS + 1):

@@ -15,8 +15,8 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.errors import ClusterUnreachableError
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.lab.labcluster import LAB, LabCluster, new_lab
@@ -62,7 +62,7 @@ def last_runs(lab: LabCluster) -> dict[str, Any]:
 def state(lab: LabCluster) -> tuple[Any, ...]:
     current = Record.load(lab.model).pinned(lab.model)
     with session.store(lab.model) as store:
-        paused = pauses.read(store, lab.model.queues)
+        paused = paused_queues.read(store, lab.model.queues)
     return current and current.id, paused, drain_marks.marks(lab.model), last_runs(lab)["ran"]
 
 

@@ -53,7 +53,7 @@ TARGETS = {
     "runtime/worker/admit/unique": "reuse_result share_result",
     "runtime/core/store/revokes": "has",
     "runtime/core/store/settled": "has_succeeded",
-    "runtime/contract/publish_ids": "succeeded",
+    "runtime/compat/results/publish_ids": "succeeded",
     "ops/queues/dead_letters": "_is_selected",
     "runtime/monitor/queues/dump_file": "drop",
     "ops/queues/dump": "_settle",

@@ -31,7 +31,6 @@ from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_consumer import try_reading
 from clusterkit.runtime.configuration import configure, is_configured, join
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
@@ -41,7 +40,7 @@ from clusterkit.runtime.contract.cluster_file import (
 from clusterkit.runtime.contract.headers import COPY_RESULT, extended
 from clusterkit.runtime.core import causes
 from clusterkit.runtime.core.publish import connecting
-from clusterkit.runtime.core.store import backend
+from clusterkit.runtime.core.store import backend, paused_queues
 from clusterkit.runtime.core.store.connection import describe_store, ping_store, store_addresses, store_client
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
@@ -344,7 +343,7 @@ def pause_of(app: Celery, queue: str) -> str:
     """
     try:
         with store_client(app.conf.clusterkit_cluster_file, retry_for=0) as store:
-            return str(pauses.read(store, [queue]).get(queue, ""))
+            return str(paused_queues.read(store, [queue]).get(queue, ""))
     except redis.exceptions.RedisError:
         return ""
 

@@ -20,8 +20,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client, submit_many
-from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import paused_queues, revokes
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 #: Half a year from now.
@@ -88,7 +87,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     ).save()
     check_job_runs(cluster)
     cluster.make("queue-pause", "QUEUE=io", "REASON=a test")
-    paused, running = pauses.read(operator.backend.client, ["io"]), Record.load(cluster.model).current
+    paused, running = paused_queues.read(operator.backend.client, ["io"]), Record.load(cluster.model).current
     assert running
     broker = session.administrator(cluster.model)
     broker.add_definitions({"queues": [QUEUE | {"vhost": broker.vhost}]})
@@ -109,7 +108,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
         cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "JSON=1").stdout
     )
     try:
-        assert pauses.read(session.operator_app(cluster.model).backend.client, ["io"]) == paused
+        assert paused_queues.read(session.operator_app(cluster.model).backend.client, ["io"]) == paused
         check_store(cluster, backup.read(file, Vault(password)))
         assert eventually(lambda: cluster.waiting("io"), what="the overdue task waits", cluster=cluster) == 1
     finally:

@@ -19,6 +19,7 @@ from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
@@ -150,7 +151,7 @@ def test_stops_a_release_in_which_the_last_of_1000_task_names_fails(
         assert (watch.verdict, "no such column" in watch.example) == ("stopped", True)
 
         def labels() -> int:
-            report = counters.read(app.backend.client).get(old)
+            report = node_reports.read(app.backend.client).get(old)
             return len(report.tasks) if report and counters.OTHER in report.tasks else 0
 
         assert eventually(labels, what="the old node's metrics", every=1) == counters.MAX_NAMES + 1

@@ -22,6 +22,8 @@ from celery import Celery
 
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core import task_counters
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
@@ -218,7 +220,7 @@ def test_prometheus_scrapes_100_more_worker_nodes_in_time(
     cluster: LocalCluster, server: prometheus.Server, folder: Path
 ) -> None:
     """Each simulated node reports counters for 20 task names every 10 s, like a real node."""
-    own, nodes = counters.Counters(), [f"many@n{number}" for number in range(100)]
+    own, nodes = task_counters.Counters(), [f"many@n{number}" for number in range(100)]
     (watching,) = (
         process
         for process in psutil.process_iter(["cmdline"])
@@ -238,7 +240,7 @@ def test_prometheus_scrapes_100_more_worker_nodes_in_time(
                 own.succeeded(f"app.task{name}", 0.2)
             report = counters.Report("prefork", "r1", 8, 4, ("default",), final=False, tasks=own.tasks())
             for node in nodes:
-                counters.write(store, node, report)
+                node_reports.write(store, node, report)
             grown = 'count(changes(clusterkit_tasks_started_total{node=~"many@.+"}[1h]) >= 6) == 2000'
             return bool(server.find(grown))
 

@@ -27,7 +27,7 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin.drill import DRILL
 from clusterkit.runtime.core.builtin.probe import PROBE
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import paused_queues, revokes
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 from tests.support.clients import browser
 from tests.support.clusters.load import busy
@@ -285,10 +285,10 @@ def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluste
     with session.store(cluster.model) as store:
         try:
             page.get_by_label("Reason").fill("<b id=injected>maintenance")
-            assert not pauses.read(store, ["io"]), "it is not confirmed yet"
+            assert not paused_queues.read(store, ["io"]), "it is not confirmed yet"
             browser.confirm(page, "Pause")
             assert "Queue io is paused." in page.get_by_role("status").inner_text()
-            assert pauses.read(store, ["io"])["io"].who.startswith("admin via Flower")
+            assert paused_queues.read(store, ["io"])["io"].who.startswith("admin via Flower")
             reload_until(page, row.get_by_text("paused", exact=True), cluster)
             held = app.send_task("tasks.probes.echo", ["held"], queue="io")
             row.locator("[data-label=Waiting]").get_by_text("1", exact=True).wait_for()  # it updates itself

@@ -21,8 +21,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import Submission, submit_many
-from clusterkit.runtime.contract import counters
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import node_reports, revokes
 from clusterkit.runtime.monitor.history import results
 from tests.integration.monitoring.test_actions import audited, ended, press, shows
 from tests.support.clients import browser
@@ -59,7 +58,7 @@ def _recording(cluster: LiveCluster, app: Celery) -> None:
 
         eventually(is_recording, what="the history records", cluster=cluster, every=1)
     with session.store(cluster.model) as store:  # a revoke asks only the nodes that have reported
-        eventually(lambda: len(counters.read(store)) >= 2, what="both nodes report", cluster=cluster)
+        eventually(lambda: len(node_reports.read(store)) >= 2, what="both nodes report", cluster=cluster)
 
 
 def revoke(cluster: LiveCluster, *variables: str, code: int = 0) -> dict[str, Any]:

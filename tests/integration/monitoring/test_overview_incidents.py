@@ -25,7 +25,7 @@ from playwright.sync_api import Page
 from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract import counters
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
@@ -68,7 +68,7 @@ class Run:
         with session.store(self.cluster.model) as store:
             reports = {
                 node: asdict(replace(report, host=None, tasks={SLEEP: report.tasks[SLEEP]}))
-                for node, report in counters.read(store).items()
+                for node, report in node_reports.read(store).items()
                 if node.startswith("io" if self.scene == "stuck" else "default")
             }
         self.recording.setdefault(self.scene, []).append({"backlogs": waiting, "reports": reports})

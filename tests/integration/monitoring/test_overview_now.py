@@ -14,7 +14,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import probes
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.contract import counters
+from clusterkit.runtime.core.store import node_reports
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually, suspended
@@ -133,7 +133,7 @@ def test_names_the_task_that_blocks_a_queue_and_counts_no_probes(
 
     with session.store(cluster.model) as store:  # the page may know from the rate alone
         eventually(
-            lambda: getattr(counters.read(store).get(NODE), "standstill", None),
+            lambda: getattr(node_reports.read(store).get(NODE), "standstill", None),
             what="the node reports its standstill",
         )
     waiting = cluster.waiting("default")

@@ -31,6 +31,7 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues import running
 from tests.support.clients import browser
@@ -157,7 +158,7 @@ def node(
             workers.file = replace(cluster.file(f"node-{QUEUE}"), traces="")
             name = workers.launch(ENTRY, *options, **variables)
             workers.wait_until_ready(name)
-            eventually(lambda: name in counters.read(store), what="the node has reported")
+            eventually(lambda: name in node_reports.read(store), what="the node has reported")
             yield Node(pool, name, workers, app, session.operator_app(cluster.model), store)
         store.delete(counters.PREFIX + name)
 

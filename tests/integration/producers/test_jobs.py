@@ -25,7 +25,7 @@ from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.core.publish import jobs
-from clusterkit.runtime.core.store import outcomes, revokes
+from clusterkit.runtime.core.store import named_jobs, outcomes, revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -77,7 +77,7 @@ def sent_items(cluster: LiveCluster, at_least: int) -> list[Any]:
 
 def age(operator: Celery, name: str) -> None:
     """Make the job two days old."""
-    job = job_records.read(operator.backend.client, name)
+    job = named_jobs.read(operator.backend.client, name)
     operator.backend.client.set(job_records.key(name), replace(job, started=job.started - 172_800).encode())
 
 
@@ -96,14 +96,14 @@ def test_resends_only_items_without_a_confirm_or_a_state(
 ) -> None:
     first, store = submit(range(10)), operator.backend.client
     sent_items(cluster, 10)
-    job = job_records.read(store, name)
+    job = named_jobs.read(store, name)
     store.set(job_records.unconfirmed_key(job), "[[2, 5], [8, 10]]")
     operator.backend.store_result(first.id(3), None, "STARTED")
     resumed_at = time.time()
     assert submit(range(10)).resumed == 6
-    assert job_records.last_sent(store, job) >= resumed_at
+    assert named_jobs.last_sent(store, job) >= resumed_at
     assert sent_items(cluster, 4) == [2, 4, 8, 9]
-    assert job_records.unconfirmed(store, job) == []
+    assert named_jobs.unconfirmed(store, job) == []
 
 
 def test_an_item_that_fails_twice_is_listed_and_retried_once(
@@ -115,7 +115,7 @@ def test_an_item_that_fails_twice_is_listed_and_retried_once(
         return submission
 
     first, store = run(), operator.backend.client
-    store.set(job_records.unconfirmed_key(job_records.read(store, name)), "[[1, 2]]")
+    store.set(job_records.unconfirmed_key(named_jobs.read(store, name)), "[[1, 2]]")
     operator.backend.forget(first.id(1))
     assert run().resumed == 2
     for _ in range(2):  # separate calls, although they have the same ID and arguments
@@ -253,14 +253,14 @@ def test_a_late_save_keeps_the_confirms_of_another_sender(
 ) -> None:
     submit(range(6))
     store = operator.backend
-    job = job_records.read(store.client, name)
+    job = named_jobs.read(store.client, name)
     store.client.delete(job_records.unconfirmed_key(job))
     stalled, successor = (jobs.Progress(store, job, None, is_new=False) for _ in range(2))
     for progress, indexes in ((successor, [2, 3]), (stalled, [0])):
         for index in indexes:
             progress.confirm(index)
         progress.save()
-    assert job_records.unconfirmed(store.client, job) == [range(1, 2), range(4, 6)]
+    assert named_jobs.unconfirmed(store.client, job) == [range(1, 2), range(4, 6)]
 
 
 def test_a_restart_has_none_of_the_earlier_results(submit: Submit, operator: Celery) -> None:
@@ -389,8 +389,8 @@ def test_permissions(submit: Submit, cluster: LiveCluster, name: str) -> None:
     submit([2], app=app_of("worker"))
     assert sent_items(cluster, 1) == [2]
     with store_client(cluster.file("flower"), retry_for=0) as flower:
-        job = job_records.latest(flower)[0]
-        assert (job.name, job.task, job.total, job_records.unconfirmed(flower, job)) == (name, ECHO, 1, [])
+        job = named_jobs.latest(flower)[0]
+        assert (job.name, job.task, job.total, named_jobs.unconfirmed(flower, job)) == (name, ECHO, 1, [])
         with pytest.raises(NotAllowedError):
             flower.set(job_records.key(name), "")
 

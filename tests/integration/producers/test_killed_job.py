@@ -19,9 +19,9 @@ import pytest
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote import session
 from clusterkit.runtime import bulk, client
-from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.core.store import named_jobs
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
@@ -63,7 +63,7 @@ def kill_and_resume(
     for item in sorted(chance.sample(range(count * 3 // 4), 3)):
         assert not run("sending", item, chance.uniform(1e-5, 2e-3)).stdout
         with session.store(cluster.model) as store:
-            unconfirmed = job_records.unconfirmed(store, job_records.read(store, "prices"))
+            unconfirmed = named_jobs.unconfirmed(store, named_jobs.read(store, "prices"))
         outstanding.update(islice(chain.from_iterable(unconfirmed), window))
     for item in sorted(chance.sample(range(1, count // 2), 2)):
         assert run("collecting", item, chance.uniform(1e-5, 2e-3)).stdout == "sent\n"

@@ -17,8 +17,8 @@ from celery import Celery, group
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote import session
-from clusterkit.runtime.contract import hangs
 from clusterkit.runtime.contract.store_keys import HANGS, LEASES
+from clusterkit.runtime.core.store import hangs
 from tests.support.clusters import everypool
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers

@@ -15,6 +15,7 @@ from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, removal
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 from tests.support.clusters import everypool
@@ -33,7 +34,7 @@ def operator(cluster: LocalCluster) -> Iterator[Celery]:
     """An app that may send control commands. Afterwards, no queue is paused."""
     app = session.operator_app(cluster.model)
     yield app
-    if left := list(pauses.read(app.backend.client, POOLS)):
+    if left := list(paused_queues.read(app.backend.client, POOLS)):
         change(cluster, *left, paused=False)
 
 

@@ -19,6 +19,7 @@ from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.replies import Outcomes
+from clusterkit.runtime.core import task_counters
 
 TASK: Final = "pay"
 PAIR: Final = Pair("cpu.b@h1", "cpu@h1", ())
@@ -38,7 +39,7 @@ def scripted(nodes: Any) -> Iterator[None]:
     clock = SimpleNamespace(monotonic=lambda: nodes.now, sleep=nodes.sleep)
     with (
         mock.patch.multiple(canary, time=clock, _ask=nodes.ask, _reports=lambda _: nodes.reports),
-        mock.patch.object(counters, "time", clock),
+        mock.patch.object(task_counters, "time", clock),
     ):
         yield
 
@@ -105,7 +106,7 @@ BAD: Final[dict[str, Behaviour]] = {
 
 @dataclass
 class _Node:
-    counted: counters.Counters = field(default_factory=counters.Counters)
+    counted: task_counters.Counters = field(default_factory=task_counters.Counters)
     #: The start time of each running task, by its number.
     running: dict[int, float] = field(default_factory=dict)
     starts: int = 0

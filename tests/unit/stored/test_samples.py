@@ -24,9 +24,10 @@ from clusterkit.ops.state.credentials.vault import Vault, write_private
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import deployed
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime.contract import chord_records, formats, pauses
+from clusterkit.runtime.contract import chord_records, formats
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.formats import NewerFormatError
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.errors import DeadLetterError
 from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
@@ -229,7 +230,7 @@ def test_reads_the_records_of_the_result_store(sample, live, tmp_path):
             writers[kind](key, value)
         (group,) = stored[chord_records.INDEX][1]
         assert IDS["chord"] in chord_records.Record.parse(store.get(chord_records.key(group))).body
-        assert pauses.read(store, ["io"])["io"].reason == "upgrade"
+        assert paused_queues.read(store, ["io"])["io"].reason == "upgrade"
         failed = task_info.describe(store, live.file("operator"), IDS["failed"])
         assert (failed["state"], failed["args"]) == ("FAILURE", "('out of stock',)")
         history = record(tmp_path / "history.db", gaps=[(1, 2, "clusterkit was upgraded")])

@@ -12,6 +12,7 @@ from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.core.publish import job_context, jobs
 from clusterkit.runtime.core.publish.pipeline import Message
+from clusterkit.runtime.core.store import named_jobs
 from clusterkit.runtime.errors import BadInputError
 from tests.tools.samples import JOB_CALLS
 
@@ -25,9 +26,9 @@ def store(sample):
 
 
 def test_opens_the_job(store):
-    job = job_records.read(store, "prices")
+    job = named_jobs.read(store, "prices")
     assert (job.task, job.total, job.has_results) == ("shop.price", 3, True)
-    assert job_records.unconfirmed(store, job) == [range(1, 3)]
+    assert named_jobs.unconfirmed(store, job) == [range(1, 3)]
     assert job.digest == jobs.digest(Celery(set_as_current=False), job.task, {}, JOB_CALLS)
 
 
@@ -64,7 +65,7 @@ def test_the_digest_differs_for_items_with_the_same_json(item, other):
 def test_refuses_a_newer_job(store):
     store[KEY] = json.dumps(json.loads(store[KEY]) | {"format": 99})
     with pytest.raises(NewerFormatError, match="format 99"):
-        job_records.read(store, "prices")
+        named_jobs.read(store, "prices")
 
 
 @pytest.mark.parametrize(
@@ -74,11 +75,11 @@ def test_refuses_a_newer_job(store):
 def test_refuses_a_damaged_job(store, change):
     store[KEY] = json.dumps(json.loads(store[KEY]) | change)
     with pytest.raises(BadInputError, match="is damaged"):
-        job_records.read(store, "prices")
+        named_jobs.read(store, "prices")
 
 
 @pytest.mark.parametrize("stored", [None, "text", "7", "[[2, 1]]", "[[0, 4]]", "[[-1, 2]]", "[[0, 1.5]]"])
 def test_no_item_is_confirmed_without_a_valid_list(store, stored):
-    job = job_records.read(store, "prices")
+    job = named_jobs.read(store, "prices")
     store[job_records.unconfirmed_key(job)] = stored
-    assert job_records.unconfirmed(store, job) == [range(3)]
+    assert named_jobs.unconfirmed(store, job) == [range(3)]

@@ -25,13 +25,12 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import existing, secrets
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.ops.state.records import releases
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import NODE, ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import paused_queues, revokes
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_addresses, store_client
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -219,7 +218,9 @@ def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator
 
 def _missing_pauses(old: Cluster, new: Cluster) -> Iterator[str]:
     with _both_stores(old, new) as (source, target):
-        missing = pauses.read(source, old.queues).keys() - pauses.read(target, new.queues).keys()
+        missing = (
+            paused_queues.read(source, old.queues).keys() - paused_queues.read(target, new.queues).keys()
+        )
     for queue in sorted(missing):
         yield (
             f"it would run the tasks of the paused queue {queue}: run"

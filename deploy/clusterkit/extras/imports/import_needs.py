@@ -9,7 +9,7 @@ from kombu.serialization import registry
 from clusterkit.ops.queues import waiting
 from clusterkit.ops.state.records import releases
 from clusterkit.runtime.contract import calls
-from clusterkit.runtime.contract.parameters import Parameters
+from clusterkit.runtime.core.config.call_binding import Parameters
 from clusterkit.runtime.monitor.queues.dead_message import readable
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.queues.transport import Message

@@ -29,7 +29,7 @@ _COPIED: Final = (
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("compat/app/refusals", "contract/app_queues", "contract/notices"),
     *("masking/masker", "masking/hidden_arguments", "masking/secret_patterns", "masking/secret_values"),
-    "masking/previews",
+    *("masking/previews", "compat/app/priority_converter"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
     *("core/publish/deadline", "core/publish/connecting", "core/causes", "contract/message_size", "errors"),
     *("compat/monitoring/announcer", "compat/monitoring/inspector"),

@@ -24,13 +24,13 @@ from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
 from clusterkit.runtime.configuration import configure, join, set_publish_deadline
-from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.core.publish import connecting
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, observe, timetable
@@ -39,6 +39,7 @@ from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
 lazy from clusterkit.ops.health.certificates import Certificates
 lazy from clusterkit.ops.health.preflight.report import Check
 lazy from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
+lazy from clusterkit.runtime.contract import counters, pauses
 lazy from clusterkit.runtime.monitor.catalogue.flushes import Flush
 lazy from clusterkit.runtime.monitor.catalogue.service_checks import FailedCheck
 
@@ -363,7 +364,7 @@ def _clocks(store: Any, reports: dict[str, counters.Report]) -> dict[str, int]:
         for node, report in reports.items()
         if report.clock_ahead is not None
     }
-    own = counters.clock_ahead(store) if ahead else 0
+    own = node_reports.clock_ahead(store) if ahead else 0
     return {node: round(seconds - own) for node, seconds in ahead.items()}
 
 
@@ -376,8 +377,10 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "store_checks": store_checks.check(
                 cluster, store, existing.recorded(cluster).store_replicas, doctor=doctor
             ).checks,
-            "paused": pauses.read(store, cluster.queues),
-            "reports": {node: report for node, report in counters.read(store).items() if not report.final},
+            "paused": paused_queues.read(store, cluster.queues),
+            "reports": {
+                node: report for node, report in node_reports.read(store).items() if not report.final
+            },
         }
         if cluster.external_scheduler:
             found["scheduler_export"] = timetable.read(store).get("export", "")

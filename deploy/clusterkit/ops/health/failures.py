@@ -8,6 +8,7 @@ from redis.exceptions import RedisError
 from clusterkit.ops.health.facts import STORE_TIMEOUT
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -26,7 +27,7 @@ class Failures:
         file = ClusterFile.load(cluster.operator_file)
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT)
         with contextlib.suppress(RedisError), contextlib.closing(store):
-            self.add(counters.read(store))
+            self.add(node_reports.read(store))
 
     def add(self, reports: dict[str, counters.Report]) -> None:
         """Add the increase of each node's counters since its last report. A first report is the baseline."""

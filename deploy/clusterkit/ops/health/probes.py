@@ -16,9 +16,10 @@ from kombu.exceptions import OperationalError
 lazy from celery import Celery
 lazy from celery.result import AsyncResult
 
-from clusterkit.runtime.contract import counters, pauses, priority_order
+from clusterkit.runtime.contract import counters, priority_order
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.errors import PublishTimeoutError
 from clusterkit.runtime.monitor.queues.pausing import obstacle, sync_pauses
 lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
@@ -118,9 +119,11 @@ class _Run:
         return {node for nodes in self._missing.values() for node in nodes}
 
     def send(self) -> None:
-        paused = pauses.read(self._app.backend.client, self._missing)  # each time: a pause needs no lock
+        paused = paused_queues.read(
+            self._app.backend.client, self._missing
+        )  # each time: a pause needs no lock
         self._confirm([queue for queue in paused if self._missing[queue]])
-        reports = counters.read(self._app.backend.client).values()
+        reports = node_reports.read(self._app.backend.client).values()
         for queue in self._missing:
             try:
                 for _ in range(0 if queue in self._full or queue in paused else self._wanted(queue, reports)):
@@ -175,7 +178,7 @@ class _Run:
         written = {name.decode(): at for name, at in store.zrange(counters.INDEX, 0, -1, withscores=True)}
         before, self._seen = (
             self._seen,
-            {name: (written.get(name, 0), report) for name, report in counters.read(store).items()},
+            {name: (written.get(name, 0), report) for name, report in node_reports.read(store).items()},
         )
         backlogs = self._full | {
             queue for queue, at in self._sent.values() if time.monotonic() - at >= _REPORT_CHECK_INTERVAL

@@ -17,6 +17,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.pausing import obstacle, result, save, sync_pauses
@@ -94,7 +95,7 @@ def pause(
     app = session.operator_app(cluster)
     with _store(cluster, app) as store:
         changed = save(store, queue, audit.person(), reason)
-        found = pauses.read(store, [queue]).get(queue)
+        found = paused_queues.read(store, [queue]).get(queue)
     nodes = _wait(cluster, app, queue, report, timeout, paused=True)
     return Outcome(queue, paused=True, changed=changed, pause=found, nodes=nodes)
 
@@ -108,7 +109,7 @@ def resume(cluster: Cluster, queue: str, report: Callable[[str], None], timeout:
     """
     app = session.operator_app(cluster)
     with _store(cluster, app) as store:
-        found = pauses.read(store, [queue]).get(queue)
+        found = paused_queues.read(store, [queue]).get(queue)
         if found is None:  # a pause outlives the queue's removal from the inventory
             _check(cluster, queue)
         store.delete(pauses.PREFIX + queue)

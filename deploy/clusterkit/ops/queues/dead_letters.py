@@ -29,9 +29,9 @@ from clusterkit.ops.queues.transport import (
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -63,6 +63,7 @@ from clusterkit.runtime.monitor.queues.replay import (
 )
 from clusterkit.runtime.util.plurals import counted
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.contract import pauses
 
 _REPORT_EVERY: Final = 100
 #: The most messages that are read for the report of a release, which an operator may be waiting for.
@@ -417,5 +418,5 @@ def show(
 def pauses_of(cluster: Cluster, queues: Collection[str]) -> list[pauses.Pause]:
     """Return who paused each paused queue in ``queues``, and why; [] if the result store is unreachable."""
     with contextlib.suppress(RedisError, OSError), store_client(_file(cluster), retry_for=0) as store:
-        return list(pauses.read(store, queues).values())
+        return list(paused_queues.read(store, queues).values())
     return []

@@ -13,9 +13,9 @@ from clusterkit.ops.queues import shovel
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY, Broker
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -94,7 +94,7 @@ def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
     file = ClusterFile.load(cluster.operator_file)
     try:
         with store_client(file, retry_for=RETRY_TIMEOUT) as store:
-            pause = pauses.read(store, [queue]).get(queue)
+            pause = paused_queues.read(store, [queue]).get(queue)
     except RedisError as error:
         raise ClusterUnreachableError(
             f"cannot check whether queue {queue} is paused: the result store is not responding: {error}",

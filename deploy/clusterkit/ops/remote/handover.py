@@ -18,8 +18,8 @@ lazy from celery import Celery
 lazy from kombu import Connection
 
 from clusterkit.ops.remote import direct
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.monitor.queues.pausing import UNSUPPORTED
 lazy from clusterkit.runtime.contract.replies import Stats
 
@@ -158,7 +158,7 @@ def _check_nodes(
 
 def _has_pause(app: Celery, pair: Pair) -> bool:
     try:
-        return bool(pauses.read(app.backend.client, pair.queues))
+        return bool(paused_queues.read(app.backend.client, pair.queues))
     except RedisError:  # the health check after the handover checks the paused queues again
         return False
 

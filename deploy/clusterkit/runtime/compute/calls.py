@@ -50,6 +50,7 @@ from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, 
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
+from clusterkit.runtime.masking import shortening
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -444,8 +445,8 @@ def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
     description = {
         "exc_module": kind.__module__,
         "exc_type": kind.__qualname__,
-        "exc_message": size_limits.short_arguments(arguments),
-        "traceback": size_limits.shortened(text),
+        "exc_message": shortening.short_arguments(arguments),
+        "traceback": shortening.shortened(text),
     }
     if codec is PICKLED:
         with contextlib.suppress(Exception):  # the other fields then describe it

@@ -35,17 +35,3 @@ class Record(NamedTuple):
 def key(group_id: str) -> str:
     """Return the key of the `Record` of the chord whose header has ``group_id``."""
     return f"{CHORDS}record:{group_id}"
-
-
-def due(store: Any, seconds: float = 0) -> list[tuple[str, Record | None, float]]:
-    """Return the group id, record (None if expired) and age of each chord that is due for ``seconds``."""
-    if not store.zrange(INDEX, 0, 0):
-        return []
-    now = store.time()[0]
-    chords = dict(store.zrange(INDEX, "-inf", now - seconds, byscore=True, withscores=True))
-    ids = [name.decode() if isinstance(name, bytes) else name for name in chords]
-    records = store.mget([key(group_id) for group_id in ids]) if ids else []
-    return [
-        (group_id, Record.parse(stored) if stored else None, now - since)
-        for group_id, stored, since in zip(ids, records, chords.values(), strict=True)
-    ]

@@ -8,14 +8,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from clusterkit.runtime.contract.store_keys import PAUSES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    import redis
 
 #: Followed by the queue's name. The ACLs let workers and the exporter read below this prefix.
 PREFIX: Final = PAUSES
@@ -37,29 +32,16 @@ class Pause:
         """Return the fields as a JSON-serialisable dict."""
         return asdict(self)
 
+    @classmethod
+    def parse(cls, queue: str, stored: bytes | str) -> Pause:
+        """Return the pause of ``queue`` in ``stored``. An invalid record is a pause too."""
+        try:
+            fields = json.loads(stored)
+            return cls(queue, *(str(fields[name]) for name in ("who", "since", "reason")))
+        except (ValueError, TypeError, KeyError):  # an invalid record must not stop the other queues
+            return cls(queue, "an unknown user", "an unknown time", "its record is invalid")
+
 
 def of_host(host: str) -> str:
     """Return the name under which all queues are paused for ``host``, which has missed a deployment."""
     return f"@{host}"
-
-
-def read(store: redis.Redis, queues: Iterable[str], host: str = "") -> dict[str, Pause]:
-    """Return queue name -> pause for those ``queues`` that are paused, for everyone or for ``host``.
-
-    Raises:
-        redis.exceptions.RedisError: the store does not answer, or denies access.
-    """
-    names = list(queues)
-    keys = [PREFIX + name for name in (*names, *([of_host(host)] if host else []))]
-    records: Any = store.mget(keys) if keys else []
-    if host:
-        records = [record or records[-1] for record in records[:-1]]
-    return {name: _parsed(name, record) for name, record in zip(names, records, strict=True) if record}
-
-
-def _parsed(queue: str, record: bytes | str) -> Pause:
-    try:
-        fields = json.loads(record)
-        return Pause(queue, *(str(fields[name]) for name in ("who", "since", "reason")))
-    except (ValueError, TypeError, KeyError):  # an invalid record must not stop the other queues
-        return Pause(queue, "an unknown user", "an unknown time", "its record is invalid")

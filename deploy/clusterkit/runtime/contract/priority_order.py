@@ -13,7 +13,7 @@ from bisect import bisect
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
 #: The priority of the call, as an integer.
 HEADER: Final = "clusterkit-priority"
@@ -40,32 +40,6 @@ def for_rabbitmq(priority: int, steps: Sequence[int]) -> int:
     """Return the AMQP priority that has the rank of ``priority`` on Redis."""
     step = steps[bisect(steps, min(max(priority, 0), LAST)) - 1]  # as in kombu's Redis transport
     return max(LAST - step, 0)
-
-
-def converting(send: Callable[..., Any], steps: Sequence[int]) -> Callable[..., Any]:
-    """Wrap ``send``, Celery's function that publishes a task message, so that it converts the priority."""
-
-    def send_task_message(producer: Any, *args: Any, **options: Any) -> Any:
-        return send(_Converter(producer, steps), *args, **options)
-
-    return send_task_message
-
-
-class _Converter:
-    """Stands in for a producer, because a receiver of ``before_task_publish`` may read or set a priority."""
-
-    def __init__(self, producer: Any, steps: Sequence[int]) -> None:
-        self._producer, self._steps = producer, steps
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._producer, name)
-
-    def publish(self, *args: Any, **options: Any) -> Any:
-        if "correlation_id" in options:  # not the event `task-sent`
-            own = number(options.get("priority"))
-            options["headers"] = {**options["headers"], HEADER: own}
-            options["priority"] = for_rabbitmq(own, self._steps)
-        return self._producer.publish(*args, **options)
 
 
 def restore(request: dict[str, Any], headers: Mapping[str, Any]) -> None:

@@ -62,7 +62,7 @@ class Outcomes(_Reply, total=False):
     recent: int  # the starts in the last 15 s, at most 10 per task name
     tasks: dict[str, dict[str, int]]  # task name -> field of `Counts` -> runs
     example: str  # the latest error of the task and outcome in the command's arguments
-    senders: dict[str, dict[str, dict[str, int]]]  # `counters.sender_of` -> its share of `tasks`
+    senders: dict[str, dict[str, dict[str, int]]]  # `task_counters.sender_of` -> its `tasks`
     processes: int  # the processes that run tasks
     # These two are empty unless the command's argument `compared` names the node.
     latest: dict[str, list[float | str]]  # by task, oldest first: the seconds of a success, or a bad outcome

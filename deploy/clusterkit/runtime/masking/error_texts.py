@@ -1,12 +1,13 @@
 """Masks an error's message or traceback, which may be too long to search as a whole."""
 
 from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.size_limits import GAP, LONGEST_TEXT
+from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
 from clusterkit.runtime.masking import masker
+from clusterkit.runtime.masking.shortening import GAP
 
 
 def masked(text: str, secrets: masker.Secrets) -> str:
-    """Return ``text`` like `size_limits.shortened`, but masked. Only the parts that are kept are searched."""
+    """Return ``text`` like `shortening.shortened`, but masked. Only the parts that are kept are searched."""
     text = without_arguments(text)
     if len(text) <= LONGEST_TEXT:
         return masker.masked(text, secrets)

@@ -36,7 +36,7 @@ _IN_NUMBER: Final = re.compile(r"[0-9A-Za-z][-._]")
 _FRAGMENT: Final = 8
 #: The characters beside a fragment that can hold an escape or the mark of another cut.
 _BESIDE: Final = 6
-#: How `size_limits.shortened` marks its cut. Celery and pydantic mark theirs with "...".
+#: How `shortening.shortened` marks its cut. Celery and pydantic mark theirs with "...".
 _GAP: Final = re.compile(r"\n\[\.\.\. [\d,]+ characters left out \.\.\.\]\n")
 #: The cuts that are examined in a text, from its end.
 _MAX_CUTS: Final = 4

@@ -27,9 +27,9 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import quorum_members
 from clusterkit.runtime.monitor.metrics import Metrics
@@ -108,7 +108,7 @@ class Certificates:
         """Refresh the expiry times in an endless loop. An unreachable server keeps its last known time."""
         while True:
             try:
-                servers = counters.expected(self._store).get("servers", [])
+                servers = node_reports.expected(self._store).get("servers", [])
             except RedisError:
                 servers = []
             expiries = {

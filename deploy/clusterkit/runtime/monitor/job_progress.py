@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
 
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.core.store import named_jobs
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
@@ -81,9 +82,9 @@ class Progress(TypedDict):
 
 def find(store: Redis, name: str) -> Job:
     """Return the job called ``name``. Raise `BadInputError` if there is none, or `RedisError`."""
-    if job := job_records.read(store, name):
+    if job := named_jobs.read(store, name):
         return job
-    names = [job.name for job in job_records.latest(store, 10)]
+    names = [job.name for job in named_jobs.latest(store, 10)]
     advice = did_you_mean(name, names, otherwise="the latest jobs are") if names else ""
     raise BadInputError(
         f"there is no job {name!r}", next_step=advice or "start one with submit_many(job=...)"
@@ -129,7 +130,7 @@ def _unsent(store: Redis, job: Job) -> tuple[int, bool]:
     # Imported late, because it imports Celery, which `find` does not need.
     from clusterkit.runtime.core.store import revokes  # noqa: PLC0415
 
-    spans = [span for span in job_records.unconfirmed(store, job) if span]
+    spans = [span for span in named_jobs.unconfirmed(store, job) if span]
     is_revoked = bool(spans) and revokes.has(store, [job_records.task_id(job.prefix, spans[-1][-1])])
     return sum(map(len, spans)), is_revoked
 
@@ -137,7 +138,7 @@ def _unsent(store: Redis, job: Job) -> tuple[int, bool]:
 def _is_just_sent(store: Redis, history: History, job: Job) -> bool:
     """Return whether the recorder has yet to read the job's latest tasks. A longer lag is a gap."""
     recorded_until = max(history.coverage().until, time.time() - MAX_LAG)
-    return recorded_until < job_records.last_sent(store, job) + _ANNOUNCEMENT
+    return recorded_until < named_jobs.last_sent(store, job) + _ANNOUNCEMENT
 
 
 def _label(counts: dict[str, int], finished: int) -> tuple[str, str]:

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from clusterkit.runtime.contract import chord_records, counters, pauses, schedule_keys
+from clusterkit.runtime.contract import chord_records, counters, schedule_keys
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
+from clusterkit.runtime.core.store import chord_state, node_reports, paused_queues
 from clusterkit.runtime.monitor import forecast, observe, quorum_members, sentinels, timetable
 from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
@@ -320,11 +321,11 @@ class Metrics:
 
     def of_store(self, queues: Mapping[str, Queue]) -> Iterator[Value]:
         """Yield the store's samples, and which ``queues`` have stalled. Raise `RedisError` if it is down."""
-        reports = counters.read(self._store)
+        reports = node_reports.read(self._store)
         expected = observe.expected(self._store)
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
-        yield "clusterkit_chords_overdue", (), (len(chord_records.due(self._store, chord_records.OVERDUE)),)
+        yield "clusterkit_chords_overdue", (), (len(chord_state.due(self._store, chord_records.OVERDUE)),)
         yield from of_schedule(self._store)
         yield from self._of_queues(queues, reports)
         yield from self._of_store_health(expected)
@@ -355,7 +356,7 @@ class Metrics:
 
     def _of_queues(self, queues: Mapping[str, Queue], reports: dict[str, Report]) -> Iterator[Value]:
         names = [name for name in self._names if name != DEAD_LETTERS]
-        paused = pauses.read(self._store, names)
+        paused = paused_queues.read(self._store, names)
         facts = Facts(Queues(dict(queues)), Reports.of(reports), Paused(tuple(paused)))
         stalled = {stall.subject for stall in queue_stalled.find(facts)}
         for name in names:

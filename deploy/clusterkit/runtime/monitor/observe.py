@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import chord_records, counters, hangs, pauses, schedule_keys
+from clusterkit.runtime.contract import chord_records, counters, schedule_keys
 from clusterkit.runtime.contract.store_keys import WRITE_TEST
+from clusterkit.runtime.core.store import chord_state, hangs, node_reports, paused_queues
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor import timetable
 from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
@@ -79,7 +80,7 @@ def missed_runs(store: redis.Redis) -> MissedRuns:
 
 def overdue_chords(store: redis.Redis) -> OverdueChords:
     """Return the chords that are overdue, or have expired."""
-    overdue = chord_records.due(store, chord_records.OVERDUE)
+    overdue = chord_state.due(store, chord_records.OVERDUE)
     return OverdueChords(
         tuple(readable(record.body) for _, record, _ in overdue if record),
         tuple(readable(group_id) for group_id, record, _ in overdue if not record),
@@ -111,7 +112,7 @@ def _fastest(request: Callable[[], object]) -> float:
 
 def expected(store: redis.Redis) -> Expected:
     """Return what the last deployment has started."""
-    record = counters.expected(store)
+    record = node_reports.expected(store)
     addresses = tuple(address for _, name, address, _ in record.get("servers", ()) if name == "results")
     return Expected(
         record.get("nodes", {}), record.get("external", {}), record.get("scheduler", False), addresses
@@ -128,7 +129,7 @@ def setup_of(names: Collection[str], started: Expected) -> Setup:
 
 def queue_problems(store: redis.Redis, names: Collection[str], queues: dict[str, Queue]) -> list[Finding]:
     """Return the problems of the task queues ``names``, and of the queues for failures."""
-    reports, paused = Reports.of(counters.read(store)), Paused(tuple(pauses.read(store, names)))
+    reports, paused = Reports.of(node_reports.read(store)), Paused(tuple(paused_queues.read(store, names)))
     facts = Facts(setup_of(names, expected(store)), Queues(queues), reports, paused)
     return [finding for finding in flatten(diagnose(facts)) if finding.severity is Severity.PROBLEM]
 
@@ -170,8 +171,8 @@ def _for_monitors(store: redis.Redis, names: Collection[str]) -> Iterator[object
     info: Any = store.info("memory", "replication", "clients")
     yield from (started, setup_of(names, started), StoreInfo(info))
     yield Schedule(is_active=bool(store.exists(schedule_keys.LOCK)))
-    yield Paused(tuple(pauses.read(store, names)))
-    yield (reports := Reports.of(counters.read(store)))
+    yield Paused(tuple(paused_queues.read(store, names)))
+    yield (reports := Reports.of(node_reports.read(store)))
     yield from _of_hosts({node.partition("@")[2]: report for node, report in reports.by_node.items()})
     yield from of_store(store)
 

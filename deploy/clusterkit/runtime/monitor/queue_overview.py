@@ -6,8 +6,9 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues import backlog
@@ -46,7 +47,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
         for item in get(f"queues/{quote(vhost, safe='')}?{backlog.SAMPLES}&columns={_COLUMNS}")
     }
     queues = {name: Queue.from_api(item) for name, item in items.items()}
-    by_node, paused = counters.read(store), pauses.read(store, names)
+    by_node, paused = node_reports.read(store), paused_queues.read(store, names)
     current = [by_node[node] for node in by_node.keys() - overdue(store, by_node)]
     problems = [(problem.subject, problem.what) for problem in observe.queue_problems(store, names, queues)]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}

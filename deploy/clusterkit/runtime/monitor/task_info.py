@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from celery import states
 
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.attempts import FINAL, MAX_STEPS, RETURNING, Attempt, State, word
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.store_keys import COMMITS, SCAN_COUNT
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.monitor import task_acts, task_ids, tracebacks
 from clusterkit.runtime.monitor.history.tasks import DROPPED, HELD, IN_BROKER, MAX_ATTEMPTS, Doubt, Task
 
@@ -165,7 +165,7 @@ def describe(
             f" deleted for a retry, or has expired after {file.result_expires / 3_600:g} h."
         )
     if store is not None and queue and task.state not in FINAL:
-        notes += [f"Its {pause}." for pause in pauses.read(store, [queue]).values()]
+        notes += [f"Its {pause}." for pause in paused_queues.read(store, [queue]).values()]
     if history and task.updated and task.state in FINAL and not result.status and history.gaps(task.updated):
         notes.append("The history has a later gap, so it is unknown whether the task was sent again.")
     if history and not (task.updated or result.status) and (gaps := history.gaps()):

@@ -14,9 +14,9 @@ from redbeat.schedulers import ensure_conf
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.scheduler import beat
-from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.scheduler import schedule_changes
 from clusterkit.runtime.scheduler.app_scheduler import require_entries
+from clusterkit.runtime.scheduler.clock_check import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.scheduler.confirmed_runs import ConfirmedRuns
 
 if TYPE_CHECKING:

@@ -25,17 +25,10 @@ from clusterkit.runtime.compat.scheduler import beat
 from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
-from clusterkit.runtime.contract.schedule_keys import (
-    ANSWER,
-    CLOCK_TOLERANCE,
-    CRASH,
-    DUE,
-    PREFIX,
-    REPORT,
-    REQUESTS,
-)
+from clusterkit.runtime.contract.schedule_keys import ANSWER, CRASH, DUE, PREFIX, REPORT, REQUESTS
 from clusterkit.runtime.core.store import periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.scheduler.clock_check import CLOCK_TOLERANCE
 
 _log = get_logger("celery.beat")
 

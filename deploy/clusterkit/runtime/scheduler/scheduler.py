@@ -31,12 +31,14 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.scheduler.beat import EntryClock, entry_of, has_django_tables
 from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, DUE, EPOCH, PREFIX, STATICS, ClockCheck
+from clusterkit.runtime.contract.schedule_keys import DUE, EPOCH, PREFIX, STATICS
 from clusterkit.runtime.core.config import stops
 from clusterkit.runtime.core.config.app_choices import schedulers
 from clusterkit.runtime.core.config.app_setup import STATE_VARIABLE, enter_flask_context
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.scheduler import app_scheduler, confirmed_runs, schedule_changes, schedule_reporter
+from clusterkit.runtime.scheduler.clock_check import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.util import probes
 
 if TYPE_CHECKING:
@@ -307,7 +309,7 @@ def _wait_while_paused(app: Celery, host: str) -> None:
     """Wait while ``host`` has missed a deployment: beat would store and run its old release's schedule."""
     with contextlib.closing(store_client(app.conf.clusterkit_cluster_file, retry_for=RETRY_TIMEOUT)) as store:
         try:
-            while pauses.read(store, [pauses.of_host(host)]):
+            while paused_queues.read(store, [pauses.of_host(host)]):
                 _log.warning("beat: this host has missed a deployment, and waits for the next one")
                 time.sleep(_PAUSE_INTERVAL)
         except RedisError as error:  # a schedule in the app's database works without the store

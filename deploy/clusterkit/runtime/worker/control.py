@@ -18,10 +18,10 @@ from celery.worker.control import Panel
 
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.worker.consumer import GreenPidbox
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.inspection import ROUTING_KEY
 from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import safeguards
 from clusterkit.runtime.worker.execute import revokes
 from clusterkit.runtime.worker.node import inspection

@@ -23,8 +23,8 @@ import clusterkit.runtime.worker.node.commands  # registers control commands
 import clusterkit.runtime.worker.node.garbage  # noqa: F401 - connects a receiver
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.monitoring.events import without_confirms
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.core.store.backend import expiry_settings
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import probes
 from clusterkit.runtime.util.watchdog import INTERVAL, watchdog
 from clusterkit.runtime.worker.node import resize

@@ -17,7 +17,7 @@ from celery.app.trace import fast_trace_task
 from celery.worker import state
 
 from clusterkit.runtime.compat.worker.request import share_request_dict
-from clusterkit.runtime.contract.counters import counters, sender_of
+from clusterkit.runtime.core.task_counters import counters, sender_of
 from clusterkit.runtime.worker.execute import fast_path, runs
 from clusterkit.runtime.worker.lifecycle import Request
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner

@@ -35,12 +35,12 @@ from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.compat.worker.consumer import BaseConsumer
 from clusterkit.runtime.compat.worker.request import was_cancelled, was_revoked
 from clusterkit.runtime.contract import custom_properties, priority_order
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.store import rejections
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker import wrappers
 from clusterkit.runtime.worker.execute import revokes

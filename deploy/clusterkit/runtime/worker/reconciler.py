@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.exceptions import ChordError
 
-from clusterkit.runtime.contract import chord_records, counters, parameters, pauses
-from clusterkit.runtime.core.store import chord_state, task_context
+from clusterkit.runtime.contract import chord_records, counters, parameters
+from clusterkit.runtime.core.store import chord_state, node_reports, paused_queues, task_context
 
 if TYPE_CHECKING:
     import threading
@@ -60,9 +60,9 @@ class Observer:
         """Look at the cluster. It is quiet only after repeated calls have found no work."""
         store, queues = self._backend.client, self._backend.cluster.queues
         last, self._last = self._last, -_QUIET
-        if pauses.read(store, queues):
+        if paused_queues.read(store, queues):
             return Activity.PAUSED
-        reports = (report for report in counters.read(store).values() if not report.final)
+        reports = (report for report in node_reports.read(store).values() if not report.final)
         if any(report.busy or any(report.deferred.values()) for report in reports):
             return Activity.BUSY
         with self._backend.app.connection_for_read() as connection:
@@ -90,7 +90,7 @@ def reconcile(backend: Any, observe: Callable[[], Activity]) -> None:
 
     Idle chords come last, so that an error in ``observe`` holds up no other.
     """
-    due = chord_records.due(backend.client)
+    due = chord_state.due(backend.client)
     idle = [chord for chord in due if _reconcile(backend, *chord, Activity.UNKNOWN) == chord_state.IDLE]
     if idle and (activity := observe()) is not Activity.UNKNOWN:
         for chord in idle:

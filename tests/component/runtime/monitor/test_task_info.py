@@ -26,7 +26,7 @@ from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import MAX_STEPS, Attempt, Link, State, links_of
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.task_listing import Description
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import node_reports, revokes
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.history import results, review
@@ -71,7 +71,7 @@ class Monitor:
     def report(self, *, started: float = 1, busy: int = 1) -> None:
         report = counters.Report("prefork", "", 1, busy, (), final=False, tasks={}, started=started)
         with store_client(self.server.file("worker"), retry_for=0, timeout=WAIT_TIMEOUT) as worker:
-            counters.write(worker, NODE, report)
+            node_reports.write(worker, NODE, report)
 
     def reviewed(self, lag: float = 0) -> tuple[str, str]:
         """Review the history as a new monitor does. Return the task's only view, and its badge."""

@@ -197,7 +197,7 @@ def test_an_idle_chord_fails_only_when_its_count_has_expired(chord: Chord) -> No
 def test_an_idle_chord_waits_while_its_tasks_may_still_run(chord: Chord, activity: Activity) -> None:
     chord.admin.zadd(chord_records.INDEX, {chord.id: 1})
     chord.reconcile(activity)
-    assert bool(chord_records.due(chord.admin)) == (activity is Activity.UNKNOWN)
+    assert bool(chord_state.due(chord.admin)) == (activity is Activity.UNKNOWN)
     chord.count(1)
     assert chord.ended == [[0, 1]]
 

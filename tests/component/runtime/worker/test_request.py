@@ -17,9 +17,9 @@ from celery.concurrency import solo
 
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.attempts import Attempt, State
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.store import periodic_runs, rejections
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.lifecycle import Request
 from tests.support.fakes.steppedworker import BALLAST, TASKS, Start

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, Hang
+from clusterkit.runtime.core.store.hangs import BLOCKED, KILLED, Hang
 from clusterkit.runtime.monitor.catalogue import Facts, Severity, diagnose
 from clusterkit.runtime.monitor.catalogue.observations import UNRESPONSIVE, NodeStatus, Workers
 from clusterkit.runtime.monitor.catalogue.workers import Hangs

@@ -19,6 +19,7 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.counters import Counts, Report
 from clusterkit.runtime.core.builtin.probe import PROBE
+from clusterkit.runtime.core.store import node_reports
 from tests.support.servers import resultstore
 
 
@@ -113,7 +114,9 @@ def test_a_failed_probe_is_no_answer(app: Celery) -> None:
 
 
 def test_a_full_node_counts_as_busy_only_while_it_reports(app: Celery) -> None:
-    result = verify(app, lambda: counters.write(app.backend.client, "cpu@localhost", report("work", 5, 2)))
+    result = verify(
+        app, lambda: node_reports.write(app.backend.client, "cpu@localhost", report("work", 5, 2))
+    )
     assert result.busy == {"cpu": ["cpu@localhost"]}
     with pytest.raises(ClusterUnhealthyError, match=ONLY_CPU_IS_SILENT):
         verify(app, lambda: None)  # the node hangs, and its last report stays in the store
@@ -121,7 +124,7 @@ def test_a_full_node_counts_as_busy_only_while_it_reports(app: Celery) -> None:
 
 def test_a_reporting_node_with_a_free_slot_must_answer(app: Celery) -> None:
     with pytest.raises(ClusterUnhealthyError, match=ONLY_CPU_IS_SILENT):
-        verify(app, lambda: counters.write(app.backend.client, "cpu@localhost", report("work", 5, 1)))
+        verify(app, lambda: node_reports.write(app.backend.client, "cpu@localhost", report("work", 5, 1)))
 
 
 @pytest.mark.parametrize(("is_stuck", "expected"), [(False, [9, 9]), (True, [])])
@@ -131,7 +134,7 @@ def test_probes_do_not_pile_up_in_a_busy_queue(app: Celery, is_stuck: bool, expe
     with app.connection_for_write() as connection:
         connection.default_channel.queue_purge("cpu")
         app.send_task("work", queue="cpu")
-        result = verify(app, lambda: counters.write(app.backend.client, "cpu@localhost", full))
+        result = verify(app, lambda: node_reports.write(app.backend.client, "cpu@localhost", full))
         waiting = [*iter(lambda: connection.default_channel.basic_get("cpu", no_ack=True), None)]
     assert result.busy == {"cpu": ["cpu@localhost"]}
     assert [each.properties["priority"] for each in waiting if each.headers["task"] == PROBE] == expected

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 
-from clusterkit.runtime.contract.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
+from clusterkit.runtime.contract.counters import BOUNDS, MAX_NAMES, OTHER, Counts, Histogram
+from clusterkit.runtime.core.task_counters import Counters
 
 
 def test_duration_goes_into_the_first_bucket_that_fits() -> None:

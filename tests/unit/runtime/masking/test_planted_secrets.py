@@ -20,7 +20,7 @@ from clusterkit.ops.state import audit
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.contract import notices, parameters, size_limits
 from clusterkit.runtime.contract.headers import FAILURE
-from clusterkit.runtime.masking import error_texts, masker
+from clusterkit.runtime.masking import error_texts, masker, shortening
 from clusterkit.runtime.monitor.queues import replay
 from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
 from clusterkit.runtime.monitor.queues.messages import Message, Publisher
@@ -40,8 +40,8 @@ CUTS: dict[str, tuple[Cut, int, int]] = {
     "end": (lambda text, known: masker.masked(text, known, last=4_096), 0, 4_096),
     "before the middle": (error_texts.masked, HALF - 40, 0),
     "after the middle": (error_texts.masked, 0, HALF - 40),
-    "before a stored gap": (lambda text, known: masker.masked(size_limits.shortened(text), known), HALF, 0),
-    "after a stored gap": (lambda text, known: masker.masked(size_limits.shortened(text), known), 0, HALF),
+    "before a stored gap": (lambda text, known: masker.masked(shortening.shortened(text), known), HALF, 0),
+    "after a stored gap": (lambda text, known: masker.masked(shortening.shortened(text), known), 0, HALF),
     "Celery's": (lambda text, known: masker.masked(saferepr(text, 1_024), known), 1_024, 0),
     "an argument's": (lambda text, known: masker.arguments(*message(text, tokens=list(known)))[0], 1_890, 0),
 }

@@ -13,8 +13,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from clusterkit.runtime.contract import counters as counts
-from clusterkit.runtime.contract.counters import Counters, Report
+from clusterkit.runtime.contract.counters import Report
 from clusterkit.runtime.contract.x_death import REASONS
+from clusterkit.runtime.core.store import node_reports
+from clusterkit.runtime.core.task_counters import Counters
 from clusterkit.runtime.monitor.metrics import METRICS, Metrics
 from clusterkit.runtime.util import host_capacity
 
@@ -41,7 +43,7 @@ def samples(
     **expected: list[str],
 ) -> Samples:
     """Return the scraped samples, by metric name and label values."""
-    monkeypatch.setattr(counts, "read", lambda _: reports)
+    monkeypatch.setattr(node_reports, "read", lambda _: reports)
     nodes = {f"{name}@h1": queues for name, queues in expected.items()}
     store: Any = SimpleNamespace(
         get=lambda _: json.dumps({"nodes": nodes, "external": external or {}, "servers": STORES}),

@@ -14,7 +14,7 @@ from celery.worker import state
 
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.monitoring.events import GreenDispatcher
-from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.worker.lazy_requests import LazyRequest, LazyRequests
 from clusterkit.runtime.worker.lifecycle import Request
 from tests.support.fakes import amqpsocket

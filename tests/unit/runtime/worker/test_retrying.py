@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.core import task_counters
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.observations import Reports
 
@@ -17,7 +18,7 @@ class Node:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.counters = counters.Counters()
+        self.counters = task_counters.Counters()
         self.counters.succeeded("fetch", 1)
 
     def retry(self, times: int, every: float) -> None:
@@ -36,7 +37,7 @@ class Node:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     node = Node()
-    monkeypatch.setattr(counters, "time", SimpleNamespace(monotonic=lambda: node.now))
+    monkeypatch.setattr(task_counters, "time", SimpleNamespace(monotonic=lambda: node.now))
     return node
 
 

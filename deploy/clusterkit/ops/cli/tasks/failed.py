@@ -35,7 +35,7 @@ lazy from clusterkit.ops.queues import dead_letters
 lazy from clusterkit.ops.queues.dead_letters import Survey
 lazy from clusterkit.ops.remote import session
 lazy from clusterkit.ops.state.records.releases import Record
-lazy from clusterkit.runtime.contract import counters
+lazy from clusterkit.runtime.core.store import node_reports
 lazy from clusterkit.runtime.monitor import job_progress
 lazy from clusterkit.runtime.monitor.queues import chord_outlook, dump_file
 lazy from clusterkit.runtime.monitor.queues.replay import MERGED, Replayed, call_of
@@ -395,7 +395,7 @@ def _warn_of_gap(cluster: Cluster, source: Source) -> str:
         return ""
     try:
         with session.store(cluster) as store:
-            gap = readable(counters.unkept_failures(store))
+            gap = readable(node_reports.unkept_failures(store))
     except ClusterkitError as error:
         gap = f"cannot check that every node keeps its failed tasks: {error}"
     if gap:

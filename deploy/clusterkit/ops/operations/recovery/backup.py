@@ -48,7 +48,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.contract.schedule_keys import STATICS
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import paused_queues, revokes
 from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -194,7 +194,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             # Not the pauses of hosts that missed a deployment: a restore deploys to every host.
             keys = store.scan_iter(f"{pauses.PREFIX}[^@]*", SCAN_COUNT)
             queues = (key.removeprefix(pauses.PREFIX) for key in keys)
-            paused = pauses.read(store, sorted(queues))
+            paused = paused_queues.read(store, sorted(queues))
             revoked: Any = dict(store.zscan_iter(revokes.KEY, count=revokes.BATCH))
         current, pinned = Record.load(cluster).target, configurations.pinned(cluster)
         progress.start("Files")
@@ -545,7 +545,7 @@ def restore_store(backup: Backup, store: Redis, *, replace_entries: bool) -> lis
 
 def later_pauses(backup: Backup, store: Redis, cluster: Cluster) -> list[str]:
     """Describe the pauses that ``backup`` lacks. They stay, because their reason may still hold."""
-    later = pauses.read(store, cluster.queues).keys() - {pause.queue for pause in backup.paused}
+    later = paused_queues.read(store, cluster.queues).keys() - {pause.queue for pause in backup.paused}
     return [
         f"queue {name} was paused after the backup, and stays paused: {cluster.command('queue resume', name)}"
         for name in sorted(later)

@@ -18,13 +18,14 @@ lazy from kombu import Connection
 from clusterkit.ops.operations.release.canary_rule import STUCK
 from clusterkit.ops.operations.release.canary_runs import Comparison, Releases, Replies, listed, name_of
 from clusterkit.ops.remote import direct
-from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.util.plurals import counted
 lazy from clusterkit.ops.inventory.model.canary import Canary
 lazy from clusterkit.ops.inventory.model.workers import WorkerNode
 lazy from clusterkit.ops.remote.handover import Pair
 lazy from clusterkit.ops.state.records.release_entry import Verdict
+lazy from clusterkit.runtime.contract import counters
 
 #: Seconds between two looks.
 INTERVAL: Final = 1.0
@@ -255,7 +256,7 @@ class Watch:
 def _reports(app: Celery) -> dict[str, counters.Report]:
     """Return the stored metrics of the nodes that consume; none if the result store is unreachable."""
     try:
-        found = counters.read(app.backend.client)
+        found = node_reports.read(app.backend.client)
     except Exception:  # noqa: BLE001 - the pairs can be compared without them
         return {}
     return {node: report for node, report in found.items() if report.queues and not report.final}
@@ -264,7 +265,7 @@ def _reports(app: Celery) -> dict[str, counters.Report]:
 def _paused(app: Celery, queues: set[str]) -> set[str]:
     """Return those ``queues`` that are paused; none if the result store is unreachable."""
     try:
-        return set(pauses.read(app.backend.client, queues))
+        return set(paused_queues.read(app.backend.client, queues))
     except Exception:  # noqa: BLE001 - as in `_reports`
         return set()
 

@@ -30,6 +30,7 @@ from kombu.transport import pyamqp
 from kombu.utils import json
 from kombu.utils.url import parse_url
 
+from clusterkit.runtime.compat.app import priority_converter
 from clusterkit.runtime.compat.monitoring import announcer, inspector
 from clusterkit.runtime.contract import (
     custom_properties,
@@ -213,7 +214,7 @@ def _create_sender(publisher: Any) -> Any:
         return send
     if loader.has_redis_order:
         steps = priority_order.steps_of(loader.own_settings.broker_transport_options)
-        send = priority_order.converting(send, steps)
+        send = priority_converter.converting(send, steps)
 
     def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
         if described := parameters.of_message(publisher.app._tasks, name, message.body, {}):

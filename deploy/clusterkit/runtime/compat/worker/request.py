@@ -13,7 +13,7 @@ from billiard.exceptions import Terminated, TimeLimitExceeded
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.backports import backport_worker
 from clusterkit.runtime.compat.internals import exception_of, worker_lost
-from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.compat.results import publish_ids
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,8 +23,8 @@ from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.profiling import stacks
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.core.asyncio.django_threads import ClosingThreads
+from clusterkit.runtime.core.task_counters import counters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

@@ -12,13 +12,13 @@ from typing import Any
 
 from celery.canvas import group, maybe_signature
 
-from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.store.chords import INTERRUPTIONS, ChordBackend
+from clusterkit.runtime.masking import shortening
 
 
 def guarded(task: Any, request: Any, signature: Any) -> Any:
@@ -56,7 +56,7 @@ def _keep(task: Any, request: Any, body: Any, results: Any, error: Exception) ->
     failure = Failure(
         kind=type(error).__name__,
         error=f"cannot send the chord's body {body.task}[{body.id}]: {error!r:.1000}",
-        traceback=size_limits.shortened(traceback.format_exc()),
+        traceback=shortening.shortened(traceback.format_exc()),
         node=request.hostname,
         queue=named(request.delivery_info) or "",
         time=datetime.now(UTC).isoformat(),

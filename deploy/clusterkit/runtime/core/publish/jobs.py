@@ -27,7 +27,7 @@ from clusterkit.runtime.contract import job_records, message_size, notices, size
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.publish.pipeline import WINDOW
-from clusterkit.runtime.core.store import job_turns
+from clusterkit.runtime.core.store import job_turns, named_jobs
 from clusterkit.runtime.core.store.backend import Backend, store_of
 from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.core.store.outcomes import Results, reaching_store
@@ -212,7 +212,7 @@ class Progress:
 def exists(app: Celery, name: str) -> bool:
     """Return whether a job called ``name`` is recorded."""
     with reaching_store():
-        return job_records.read(_store_of(app).client, name) is not None
+        return named_jobs.read(_store_of(app).client, name) is not None
 
 
 def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
@@ -232,10 +232,10 @@ def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
         pipe.set(job_records.key(wanted.name), wanted.encode(), nx=not restart, ex=seconds)
 
     with reaching_store():
-        job = None if restart else job_records.read(store.client, wanted.name)
+        job = None if restart else named_jobs.read(store.client, wanted.name)
         if job is None:
             job_turns.write(store, record)
-            job = job_records.read(store.client, wanted.name) or wanted  # another script may have been first
+            job = named_jobs.read(store.client, wanted.name) or wanted  # another script may have been first
     _check_same(job, wanted)
     is_new = job.prefix == wanted.prefix
     results = Results(backend, job.prefix, job.started) if job.has_results else None

@@ -13,9 +13,10 @@ from celery.utils.threads import LocalStack
 from clusterkit.runtime.compat.amqp import delays
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.publishing import BaseAMQP, BaseProducer
-from clusterkit.runtime.compat.app import apps, call_path
+from clusterkit.runtime.compat.app import apps, call_path, priority_converter
 from clusterkit.runtime.compat.monitoring import announcer
-from clusterkit.runtime.contract import message_size, priority_order, publish_ids
+from clusterkit.runtime.compat.results import publish_ids
+from clusterkit.runtime.contract import message_size, priority_order
 from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
@@ -193,7 +194,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster and cluster.priority_order == "redis":
             steps = priority_order.steps_of(apps.own(self.app).broker_transport_options)
-            send, priority = priority_order.converting(send, steps), None
+            send, priority = priority_converter.converting(send, steps), None
         send = announcer.announcing(send, apps.registered_tasks(self.app))
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:

@@ -24,9 +24,10 @@ from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime.compat.app import apps
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
-from clusterkit.runtime.contract import migrations, publish_ids, size_limits
+from clusterkit.runtime.contract import migrations, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.contract.schedule_keys import DUE
@@ -41,7 +42,7 @@ from clusterkit.runtime.core.store.connection import (
 )
 from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import NotAllowedError
-from clusterkit.runtime.masking import hidden_arguments
+from clusterkit.runtime.masking import hidden_arguments, shortening
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -282,7 +283,7 @@ class Backend(EncodingBackend):
         secrets = masked_results.secrets_of(call)
         meta |= masked_results.shown(call, meta, secrets)
         if traceback and state != states.SUCCESS:  # after masking, which needs what is beside the cut
-            meta["traceback"] = size_limits.shortened(str(traceback))
+            meta["traceback"] = shortening.shortened(str(traceback))
         if not request:
             return meta
         meta |= publish_ids.marks(request)
@@ -304,7 +305,7 @@ class Backend(EncodingBackend):
         """Return an exception in its stored form, with long texts truncated."""
         prepared = super().prepare_exception(exc, serializer)
         if isinstance(prepared, dict):
-            prepared["exc_message"] = size_limits.short_arguments(prepared["exc_message"])
+            prepared["exc_message"] = shortening.short_arguments(prepared["exc_message"])
         return prepared
 
     def read_state(self, task_id: str) -> dict[str, Any]:

@@ -220,3 +220,17 @@ class ChordState:
                 (pipe.zrange if self.is_ordered else pipe.lrange)(self._keys[0], 0, -1)
             outcomes, (claim, error) = pipe.mget(self._keys[4:6]).execute()
         return outcomes, claim, error
+
+
+def due(store: Any, seconds: float = 0) -> list[tuple[str, chord_records.Record | None, float]]:
+    """Return the group id, record (None if expired) and age of each chord that is due for ``seconds``."""
+    if not store.zrange(chord_records.INDEX, 0, 0):
+        return []
+    now = store.time()[0]
+    chords = dict(store.zrange(chord_records.INDEX, "-inf", now - seconds, byscore=True, withscores=True))
+    ids = [name.decode() if isinstance(name, bytes) else name for name in chords]
+    records = store.mget([chord_records.key(group_id) for group_id in ids]) if ids else []
+    return [
+        (group_id, chord_records.Record.parse(stored) if stored else None, now - since)
+        for group_id, stored, since in zip(ids, records, chords.values(), strict=True)
+    ]

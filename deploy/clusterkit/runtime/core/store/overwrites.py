@@ -14,7 +14,7 @@ import hashlib
 import json
 from typing import Any, Final
 
-from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
 

@@ -21,10 +21,10 @@ from celery.utils.log import get_logger
 from kombu import Message
 
 from clusterkit.runtime.contract import store_keys
-from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.core.task_counters import counters, sender_of
 from clusterkit.runtime.masking import masker
 
 if TYPE_CHECKING:

@@ -13,7 +13,8 @@ from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str
 
-from clusterkit.runtime.contract import publish_ids, store_keys, stored_results
+from clusterkit.runtime.compat.results import publish_ids
+from clusterkit.runtime.contract import store_keys, stored_results
 
 if TYPE_CHECKING:
     import redis

@@ -6,9 +6,9 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, Hang, killed_repeatedly
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
+from clusterkit.runtime.core.store.hangs import BLOCKED, KILLED, Hang, killed_repeatedly
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import (

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import timetable
@@ -51,9 +52,9 @@ class PauseForm(ActionPage):
             changed = bool(site.admin_store.delete(pauses.PREFIX + queue))
         site.forget(site.queues)
         wait_for_replicas(site.admin_store, site.file.confirming_replicas)
-        pause = pauses.read(site.store, [queue]).get(queue)
+        pause = paused_queues.read(site.store, [queue]).get(queue)
         nodes = {
-            name: report.queues for name, report in counters.read(site.store).items() if not report.final
+            name: report.queues for name, report in node_reports.read(site.store).items() if not report.final
         }
         try:
             replies = pausing.sync_pauses(self.capp, len(nodes) or 1)
@@ -71,7 +72,7 @@ class PauseForm(ActionPage):
         if not entry.outcome or not entry.outcome.is_achieved:
             return True
         with contextlib.suppress(RedisError):
-            return bool(pauses.read(self.site.store, [entry.subject])) == (entry.verb == "pause")
+            return bool(paused_queues.read(self.site.store, [entry.subject])) == (entry.verb == "pause")
         return True
 
 
@@ -98,7 +99,7 @@ class RunForm(ActionPage):
     def _warning(self, name: str) -> str:
         """Return a sentence if the entry's task will probably wait. Only the app knows its routes."""
         with contextlib.suppress(RedisError, HistoryError):
-            paused = pauses.read(self.site.store, self.site.file.queues)
+            paused = paused_queues.read(self.site.store, self.site.file.queues)
             for entry in timetable.entries(self.site.store):
                 if entry["name"] != name:
                     continue

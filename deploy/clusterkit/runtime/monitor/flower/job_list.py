@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.core.store import named_jobs
 from clusterkit.runtime.monitor import job_progress
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
@@ -24,7 +24,7 @@ class JobsPage(Page):
         return await asyncio.to_thread(self._contents)
 
     def _contents(self) -> dict[str, Any]:
-        records = job_records.latest(self.site.store, _LISTED + 1)
+        records = named_jobs.latest(self.site.store, _LISTED + 1)
         try:
             jobs = [job_progress.read(self.site.store, HISTORY, job) for job in records[:_LISTED]]
             starts = [job["started"] for job in jobs if job["is_open"]]

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.store_keys import COMMITS
+from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor import observe, queue_overview, receivers
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from celery.events.state import State
 
+    from clusterkit.runtime.contract import counters
     from clusterkit.runtime.monitor.history.recorder import Recorder
 
 logger = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class Site:
         facts += [self.cached(self.heartbeats), _bursts()]
         if "results" not in Facts(*facts)[Unreachable].errors:  # or this would wait for a second timeout
             with contextlib.suppress(RedisError):
-                facts.append(Pauses(tuple(pauses.read(self.store, self.file.queues).values())))
+                facts.append(Pauses(tuple(paused_queues.read(self.store, self.file.queues).values())))
         if self.recorder:
             facts.append(ShortHistories({"": self.recorder.period.remark}))
             if problem := self.recorder.problem():
@@ -128,7 +129,7 @@ class Site:
 
     def expected_nodes(self) -> list[str]:
         """Return the names of the worker nodes that the last deployment started."""
-        return list(counters.expected(self.store).get("nodes", ()))
+        return list(node_reports.expected(self.store).get("nodes", ()))
 
     def backlog(self) -> dict[str, int]:
         """Return the known numbers of ready messages by task queue, their sum as "", and the `DELAYED`."""
@@ -157,7 +158,7 @@ class Site:
 
     def reports(self) -> dict[str, counters.Report]:
         """Return the latest report of each worker node."""
-        return counters.read(self.store)
+        return node_reports.read(self.store)
 
     def queues(self) -> dict[str, Any]:
         """Return `queue_overview.read` of the cluster's queues."""

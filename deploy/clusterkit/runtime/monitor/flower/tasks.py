@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import job_progress, revoking, task_info
 from clusterkit.runtime.monitor.flower.actions import Action
@@ -222,7 +222,7 @@ class TasksPage(TaskView):
         if self.site.file.stock:
             return "with `celery_settings: stock`, workers keep no failed tasks"
         try:
-            return counters.unkept_failures(self.site.store)
+            return node_reports.unkept_failures(self.site.store)
         except RedisError:
             return "the result store does not answer, so it is unknown whether every node keeps failed tasks"
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import node_reports, revokes
 from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, UNFINISHED, Doubt
@@ -109,7 +109,9 @@ class Review:
 
     def _of_nodes(self, before: float) -> None:
         """End the attempts of each node that has restarted, and doubt those of a node without a report."""
-        reports = {node: each for node, each in counters.read(self._cluster.store).items() if not each.final}
+        reports = {
+            node: each for node, each in node_reports.read(self._cluster.store).items() if not each.final
+        }
         idle_since = before - counters.KEPT - CLOCK_TOLERANCE  # no report is older
 
         def judge(task: Task) -> None:

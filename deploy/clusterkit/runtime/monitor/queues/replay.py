@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import redis.exceptions
 from kombu.utils.encoding import ensure_bytes
 
-from clusterkit.runtime.contract import parameters, publish_ids, store_keys
+from clusterkit.runtime.compat.results import publish_ids
+from clusterkit.runtime.contract import parameters, store_keys
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.headers import (
     DEATHS,

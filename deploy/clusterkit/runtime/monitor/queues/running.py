@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.replies import RUNNING_COMMAND, STACK_COMMAND
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor import task_ids
 
@@ -43,7 +44,7 @@ def read(app: Celery, store: Any, prefix: str = "") -> Json:
     Raises:
         ClusterUnreachableError: the broker does not answer.
     """
-    pools = {node: report.pool for node, report in counters.read(store).items() if not report.final}
+    pools = {node: report.pool for node, report in node_reports.read(store).items() if not report.final}
     asked = [node for node, pool in pools.items() if pool != "solo"]
     replies: dict[str, Running] = _ask(app, RUNNING_COMMAND, asked, prefix=prefix) if asked else {}
     tasks: list[Json] = []

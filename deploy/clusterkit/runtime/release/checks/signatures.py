@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
-from clusterkit.runtime.contract.parameters import Parameters, Problem, SafeWay, of_task
+from clusterkit.runtime.contract.parameters import of_task
+from clusterkit.runtime.core.config.call_binding import Parameters, Problem, SafeWay
 from clusterkit.runtime.release.checks.review import required_tasks
 
 if TYPE_CHECKING:

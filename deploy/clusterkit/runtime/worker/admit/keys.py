@@ -26,11 +26,11 @@ from celery.worker.state import reserved_requests
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.worker import prefork
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DELIVERIES, SINCE, Headers
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store import leases
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.worker.admit.step import Answer, Policy
 from clusterkit.runtime.worker.receive import redelivery

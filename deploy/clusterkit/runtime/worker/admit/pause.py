@@ -27,10 +27,10 @@ from celery.worker.state import active_requests, reserved_requests, task_reserve
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.internals import snapshot
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState, Stats
 from clusterkit.runtime.core.backoff import Backoff
+from clusterkit.runtime.core.store import paused_queues
 from clusterkit.runtime.core.store.backend import store_of
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.worker.admit.step import Answer, Policy
@@ -157,7 +157,7 @@ class Pauses(Policy):
         self._reads = number = self._reads + 1
         self._read_at = time.monotonic()
         try:
-            current = pauses.read(self._store, self._names, self._consumer.hostname.partition("@")[2])
+            current = paused_queues.read(self._store, self._names, self._consumer.hostname.partition("@")[2])
         except (RedisError, OSError) as error:
             if self._backoff.is_over():
                 self._backoff.start()

@@ -31,9 +31,10 @@ from clusterkit.runtime.compat.monitoring.events import BufferedDispatcher, Gree
 from clusterkit.runtime.compat.worker import prefork, task_log, tracer
 from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.attempts import FIELD, Attempt, Link, State
-from clusterkit.runtime.contract.counters import Histogram, sender_of
+from clusterkit.runtime.contract.counters import Histogram
 from clusterkit.runtime.contract.headers import ENTRY
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
+from clusterkit.runtime.core.task_counters import sender_of
 from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker.execute import hand_over, runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner

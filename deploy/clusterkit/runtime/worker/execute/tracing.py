@@ -20,9 +20,9 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
 
-from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.masking import shortening
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -119,11 +119,11 @@ def _record_outcome(span: trace.Span, outcome: Any) -> None:
     span.set_attribute("celery.state", state)
     if state == states.FAILURE:
         # Not OpenTelemetry's record_exception, which fails for errors that cannot be printed.
-        text = size_limits.shortened(safe_repr(error))
+        text = shortening.shortened(safe_repr(error))
         span.set_status(trace.StatusCode.ERROR, text)
         attributes = {
             "exception.type": type(error).__name__,
             "exception.message": text,
-            "exception.stacktrace": size_limits.shortened(str(outcome.retval.traceback)),
+            "exception.stacktrace": shortening.shortened(str(outcome.retval.traceback)),
         }
         span.add_event("exception", attributes)

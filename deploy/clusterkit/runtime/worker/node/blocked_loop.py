@@ -26,11 +26,10 @@ from clusterkit.runtime.compat.amqp.heartbeats import ThreadHeartbeat
 from clusterkit.runtime.compat.internals import snapshot
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools
-from clusterkit.runtime.contract import hangs
 from clusterkit.runtime.contract.replies import stack_text
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.core.config.profiles import LONG_TASK
-from clusterkit.runtime.core.store import leases
+from clusterkit.runtime.core.store import hangs, leases
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner

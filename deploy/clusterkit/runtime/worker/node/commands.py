@@ -23,7 +23,7 @@ from celery.worker.state import active_requests, reserved_requests
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.internals import snapshot
 from clusterkit.runtime.contract import calls
-from clusterkit.runtime.contract.counters import LATEST_RUNS, counters
+from clusterkit.runtime.contract.counters import LATEST_RUNS
 from clusterkit.runtime.contract.replies import (
     CALLS_COMMAND,
     HURRY_COMMAND,
@@ -33,6 +33,7 @@ from clusterkit.runtime.contract.replies import (
 )
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util.suggest import did_you_mean
 from clusterkit.runtime.util.watchdog import STOP_VARIABLE
 from clusterkit.runtime.worker.node.workload import slot_usage

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import hangs
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.core.store import hangs
 from clusterkit.runtime.core.store.connection import store_client
 
 

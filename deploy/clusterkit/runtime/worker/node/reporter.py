@@ -20,13 +20,14 @@ from celery.worker.state import active_requests
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.internals import snapshot
 from clusterkit.runtime.contract import counters as counts
-from clusterkit.runtime.contract.counters import Report, counters
+from clusterkit.runtime.contract.counters import Report
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.config.profiles import LONG_TASK
-from clusterkit.runtime.core.store import periodic_runs
+from clusterkit.runtime.core.store import node_reports, periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import host_capacity
 from clusterkit.runtime.worker.node import occupancy, running, standstill
 from clusterkit.runtime.worker.node.workload import slot_usage
@@ -98,9 +99,11 @@ class Reporter:
         self._reported_at = now
         try:
             if versions.DEGRADED:
-                counts.write_degraded(self._store, self._consumer.hostname, versions.degradation()["celery"])
+                node_reports.write_degraded(
+                    self._store, self._consumer.hostname, versions.degradation()["celery"]
+                )
             report = self._report(final=final)
-            alive = counts.write(self._store, self._consumer.hostname, report)
+            alive = node_reports.write(self._store, self._consumer.hostname, report)
             name = logical(self._consumer.hostname).partition("@")[0]
             self.peers = {node for node in map(logical, alive) if node.partition("@")[0] == name}
             self._backoff.reset()
@@ -140,7 +143,7 @@ class Reporter:
         return replace(report, standstill=self._watch.measure(of_all_names), occupants=occupants)
 
     def _check_clock(self) -> float:
-        ahead = counts.clock_ahead(self._store)
+        ahead = node_reports.clock_ahead(self._store)
         was_off, self._is_clock_off = self._is_clock_off, abs(ahead) > counts.CLOCK_TOLERANCE
         if self._is_clock_off and not was_off:
             logger.warning(

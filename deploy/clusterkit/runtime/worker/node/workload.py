@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime.compat.internals import snapshot
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.config.profiles import FULL, MEMORY_SHARE
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import memory
 from clusterkit.runtime.util.capacity import cores_of
 from clusterkit.runtime.worker.node.autosize import Load, share

@@ -14,8 +14,8 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.compat.worker import soft_limit
-from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.core.publish import chord_bodies
 from clusterkit.runtime.core.store import backend as results

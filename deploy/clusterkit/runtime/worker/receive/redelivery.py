@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.store_keys import REQUEUED
 from clusterkit.runtime.core import server_waits

@@ -22,15 +22,17 @@ from celery.utils.log import get_logger
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import parameters, workflow
 from clusterkit.runtime.contract.attempts import LONGEST_NAME
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED, RELEASE, TURN, Headers, extended
-from clusterkit.runtime.contract.parameters import Parameters
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, named
+from clusterkit.runtime.core.config.call_binding import Parameters
 from clusterkit.runtime.core.publish import sender
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.worker.settle import failed_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from clusterkit.runtime.core.config import call_binding
 
 logger = get_logger(__name__)
 
@@ -75,7 +77,7 @@ def obstacle(app: Any, name: str, message: Any) -> str:
     return ""
 
 
-def _problems(step: workflow.Step, task: Any, sent: str | None) -> list[parameters.Problem]:
+def _problems(step: workflow.Step, task: Any, sent: str | None) -> list[call_binding.Problem]:
     """Return why ``task`` cannot take ``step``. ``sent`` has the parameters in the sender's code, if any."""
     text, is_wrapped = parameters.of_task(task)
     own, counts = Parameters.parse(text), [len(step.args) + added for added in step.added]

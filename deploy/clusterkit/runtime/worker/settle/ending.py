@@ -23,13 +23,13 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.compat.results.ignored_results import REPLACED
 from clusterkit.runtime.compat.worker.request import BaseRequest, decoded_body, send_ack, send_reject
-from clusterkit.runtime.contract import attempts, size_limits
+from clusterkit.runtime.contract import attempts
 from clusterkit.runtime.contract.attempts import LONGEST_LOG, LONGEST_VALUE, Attempt, State
-from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.headers import ENTRY, SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.store import periodic_runs, rejections
-from clusterkit.runtime.masking import error_texts, masker
+from clusterkit.runtime.core.task_counters import counters, sender_of
+from clusterkit.runtime.masking import error_texts, masker, shortening
 from clusterkit.runtime.worker.settle import failed_tasks
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ def _count(request: EndingRequest, ending: Ending) -> None:
         errors["retried"] = retried.get("traceback")
         counters.retried_from(request.type, named(request.delivery_info) or "")
     for outcome, text in errors.items():
-        counters.went_wrong(request.type, outcome, size_limits.shortened(str(text or "")))
+        counters.went_wrong(request.type, outcome, shortening.shortened(str(text or "")))
         counters.sent_by(sender, request.type, outcome)
 
 
@@ -186,7 +186,7 @@ def _report(request: EndingRequest, ending: Ending, concluded: tuple[str, Attemp
     for kind, fields in ending.events.items():
         if "traceback" in fields:  # Flower keeps these in memory
             fields.update(
-                {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
+                {name: shortening.shortened(str(fields[name])) for name in ("exception", "traceback")}
             )
         if kind == "task-revoked":  # Celery may have sent no `task-received`
             fields.update(request.described())
@@ -234,7 +234,7 @@ class EndingRequest(BaseRequest):
         self._masked: dict[str, str] = {"": ""}
 
     def masked(self, text: str) -> str:
-        """Return ``text`` masked, and no longer than `size_limits.shortened` would make it."""
+        """Return ``text`` masked, and no longer than `shortening.shortened` would make it."""
         if text not in self._masked:  # the event, the attempt and the failed task's record repeat an error
             self._masked[text] = error_texts.masked(text, self.secrets)
         return self._masked[text]

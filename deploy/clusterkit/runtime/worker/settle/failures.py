@@ -20,8 +20,9 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.internals import exception_of, ignores_result, is_process_terminating
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.compat.worker import green_pools
-from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.core.publish import retries
 from clusterkit.runtime.core.store.backend import Backend
 

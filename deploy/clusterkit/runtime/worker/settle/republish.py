@@ -21,9 +21,9 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import x_death
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DELIVERIES, REDELIVERED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE, named
+from clusterkit.runtime.core.task_counters import counters
 
 if TYPE_CHECKING:
     from clusterkit.runtime.worker.protocols import Boundary

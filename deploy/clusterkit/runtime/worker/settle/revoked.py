@@ -10,9 +10,8 @@ from typing import Any
 from celery import states
 from celery.exceptions import TaskRevokedError
 
-from clusterkit.runtime.compat.results import dependents
+from clusterkit.runtime.compat.results import dependents, publish_ids
 from clusterkit.runtime.compat.worker.request import context_of
-from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.core.store.backend import store_of
 

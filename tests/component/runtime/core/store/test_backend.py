@@ -39,8 +39,9 @@ from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.job_records import task_id as id_of_item
+from clusterkit.runtime.core import task_counters
 from clusterkit.runtime.core.store import backend as results
-from clusterkit.runtime.core.store import connection, revokes, settled
+from clusterkit.runtime.core.store import connection, node_reports, revokes, settled
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.connection import (
     Address,
@@ -395,21 +396,21 @@ def test_a_scheduler_keeps_its_schedule_and_its_lock(store: Store) -> None:
 
 
 def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:
-    counters = counts.Counters()
+    counters = task_counters.Counters()
     counters.started("shop.pay", 0.5, redelivered=True)
     counters.succeeded("shop.pay", 2)
     capacity = {"load": 0.5}
     report = counts.Report("gevent", "r1", 50, 3, ("io",), final=False, tasks=counters.tasks(), host=capacity)
     worker = store.app("worker").backend.client
-    assert counts.write(worker, "io@h1", report) == ["io@h1"]
+    assert node_reports.write(worker, "io@h1", report) == ["io@h1"]
     worker.zadd(counts.INDEX, {"of-yesterday@h1": 1})
     flower = store.app("flower").backend.client
-    assert counts.read(flower) == {"io@h1": report}
+    assert node_reports.read(flower) == {"io@h1": report}
     assert not flower.exists(schedule_keys.LOCK)
     assert flower.get(counts.EXPECTED) is None
     assert flower.info("memory", "replication")["connected_slaves"] == 0
     with pytest.raises(NotAllowedError):
-        counts.write(flower, "io@h1", report)
+        node_reports.write(flower, "io@h1", report)
 
 
 def test_rate_limit_is_shared_and_falls_back_to_local(store: Store) -> None:

@@ -16,10 +16,10 @@ from kombu import Connection
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.contract.counters import Counters
 from clusterkit.runtime.contract.headers import SINCE, TURN
 from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.core.store import backend, leases
+from clusterkit.runtime.core.task_counters import Counters
 from clusterkit.runtime.worker.admit import keys, rates
 from clusterkit.runtime.worker.settle import republish
 from tests.support.fakes import steppedworker

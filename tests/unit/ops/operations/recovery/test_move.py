@@ -25,7 +25,7 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract import counters, job_records, store_keys
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
-from clusterkit.runtime.core.store import revokes
+from clusterkit.runtime.core.store import named_jobs, revokes
 from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from tests.support.servers.resultstore import Store, running
@@ -86,7 +86,7 @@ def test_moves_a_job_with_its_progress(server: Store) -> None:
     old.mset({job_records.key(job.name): job.encode(), job_records.unconfirmed_key(job): "[[2, 3]]"})
     old.zadd(job_records.INDEX, {job.name: 2.0})
     move_keys(old, new, replicas=0)
-    assert (job_records.latest(new), job_records.unconfirmed(new, job)) == ([job], [range(2, 3)])
+    assert (named_jobs.latest(new), named_jobs.unconfirmed(new, job)) == ([job], [range(2, 3)])
 
 
 def test_a_restore_writes_the_keys_that_are_declared_to_be_backed_up(server: Store) -> None:

@@ -18,8 +18,9 @@ from clusterkit.ops.operations.release.canary import MIN_LOOKS, Watch
 from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.state.records.releases import new_entry
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, Counters, Report
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, Report
 from clusterkit.runtime.contract.replies import HURRY_COMMAND
+from clusterkit.runtime.core.task_counters import Counters
 from tests.support.fakes.canarysim import APP, scripted
 from tests.support.servers.ports import free_ports
 

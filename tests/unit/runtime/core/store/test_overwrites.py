@@ -11,7 +11,7 @@ import pytest
 from celery import states
 from celery.app.task import Context
 
-from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.servers.resultstore import ADDRESSES, Store, running

@@ -17,6 +17,7 @@ from clusterkit.ops.state import audit
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
+from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor import revoking
@@ -79,7 +80,7 @@ def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
 ) -> None:
     """The only node consumes `io`. It has reported recently, but does not answer."""
     report = counters.Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={})
-    counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
+    node_reports.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
     monkeypatch.setattr(pausing, "_REPLY_TIMEOUT", 0.1)
     page = open_page(QueuesPage, {"do": "pause", "queue": queue, "reason": "a test"})
     carry_out(page)
@@ -95,7 +96,7 @@ def test_a_revoke_that_a_node_has_not_confirmed_is_partly_done(
     live: LiveCluster, open_page: OpenPage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     report = counters.Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={})
-    counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
+    node_reports.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
     monkeypatch.setattr(running, "TIMEOUT", 0.1)
     monkeypatch.setattr(revoking, "_EVENT_DELAY", 0)
     tasks._asked["key"] = revoking.of_matches(["order-1"], {"queue": "io", "state": ""})

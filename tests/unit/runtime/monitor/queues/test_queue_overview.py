@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
-from clusterkit.runtime.contract import counters, hangs, pauses
+from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.store_keys import HANGS
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.core import task_counters
+from clusterkit.runtime.core.store import hangs, node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import queue_overview as overview
@@ -83,7 +85,7 @@ def test_the_number_of_delayed_tasks_needs_the_statistics_of_each_delay_queue(
 
 
 def test_adds_up_running_and_deferred_tasks(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    counted, now = counters.Counters(), time.monotonic()
+    counted, now = task_counters.Counters(), time.monotonic()
     for queue, seconds in (("io", 30), ("io", 600), ("io", 600), ("cpu", 600)):
         counted.returns(queue, seconds)
     with monkeypatch.context() as later:
@@ -91,9 +93,9 @@ def test_adds_up_running_and_deferred_tasks(store: Store, monkeypatch: pytest.Mo
         deferred = counted.still_deferred()
     worker = store_client(store.file("worker"), retry_for=0)
     common: dict[str, Any] = {"pool": "prefork", "release": "r1", "slots": 8, "final": False, "tasks": {}}
-    counters.write(worker, "io@h1", counters.Report(busy=4, queues=("io",), deferred=deferred, **common))
+    node_reports.write(worker, "io@h1", counters.Report(busy=4, queues=("io",), deferred=deferred, **common))
     both = counters.Report(busy=3, queues=("cpu", "io"), running={"cpu": 2, "io": 1}, **common)
-    counters.write(worker, "both@h1", both)
+    node_reports.write(worker, "both@h1", both)
     assert {"running": 5, "deferred": 2}.items() <= row(store, "io").items()
 
 
@@ -120,7 +122,7 @@ def test_a_resumed_queue_is_no_problem_while_a_worker_reports_it(
     store: Store, final: bool, problem: str
 ) -> None:
     report = counters.Report("prefork", "r1", 1, 0, ("resumed",), final, {})
-    counters.write(store_client(store.file("worker"), retry_for=0), "resumed@h1", report)
+    node_reports.write(store_client(store.file("worker"), retry_for=0), "resumed@h1", report)
     assert row(store, "resumed", consumers=0)["problem"] == problem
 
 
@@ -170,7 +172,7 @@ def test_the_banner_reports_a_nodes_disk_clock_and_repeated_kills(site: Site, st
     disk = {"disk_free_bytes": 0, "disk_size_bytes": 1e10}
     report = counters.Report("prefork", "r1", 1, 0, (), final=False, tasks={}, host=disk, clock_ahead=-40)
     with store.admin(store.addresses[0]) as admin:
-        counters.write(store_client(store.file("worker"), retry_for=0), "ill.b@h9", report)
+        node_reports.write(store_client(store.file("worker"), retry_for=0), "ill.b@h9", report)
         for seconds in (40, 41, 42):
             hangs.write(admin, hangs.KILLED, "ill.b@h9", (), seconds)
         problems = site.problems()
@@ -197,7 +199,7 @@ def test_a_node_that_has_missed_a_report_runs_nothing(store: Store) -> None:
         "prefork", "r1", 2, 2, ("late",), final=False, tasks={}, occupants={"late": {"resize": 2}}
     )
     with store.admin(store.addresses[0]) as admin:
-        counters.write(store_client(store.file("worker"), retry_for=0), "late@h1", report)
+        node_reports.write(store_client(store.file("worker"), retry_for=0), "late@h1", report)
         assert {"running": 2, "occupants": {"resize": 2}}.items() <= row(store, "late").items()
         admin.expire(f"{counters.PREFIX}late@h1", 35)
         assert {"running": 0, "occupants": {}}.items() <= row(store, "late").items()

@@ -18,7 +18,7 @@ from clusterkit.runtime import configure
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
-from clusterkit.runtime.contract.parameters import Parameters, SafeWay
+from clusterkit.runtime.core.config.call_binding import Parameters, SafeWay
 from clusterkit.runtime.release.checks import signatures
 from clusterkit.runtime.release.checks.signatures import Change
 

@@ -24,8 +24,8 @@ from kombu.transport import memory, virtual
 from pydantic import BaseModel
 
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.core.asyncio import event_loop
+from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.worker.consumer import Consumer
 from clusterkit.runtime.worker.execute import asyncio_pool, coroutines, custom_call
 from tests.support.fakes.workernode import Node

@@ -12,6 +12,7 @@ import pytest
 from celery.worker import state
 
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.core import task_counters
 from clusterkit.runtime.core.config.profiles import PROFILE_VARIABLE
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
@@ -44,7 +45,7 @@ class Node:
         self.restart()
 
     def restart(self) -> None:
-        self.watch, self.counters = standstill.Watch(self.store, "io.b@h1"), counters.Counters()
+        self.watch, self.counters = standstill.Watch(self.store, "io.b@h1"), task_counters.Counters()
 
     def report(self) -> counters.Report:
         busy = len(state.active_requests)
