@@ -96,7 +96,7 @@ GROUPS = {
             "tests/unit/ops/health/test_probes.py",
             "tests/unit/ops/health/test_jobs.py",
             "tests/unit/ops/health/test_status.py",
-            "tests/unit/runtime/worker/node/test_standstill.py",
+            "tests/unit/runtime/worker/node/test_stalls.py",
             "tests/unit/runtime/worker/test_retrying.py",
             "tests/unit/ops/cli/test_up.py",
             "tests/component/runtime/worker/test_reconciler.py::test_only_an_overdue_or_expired_chord_is_a_problem",

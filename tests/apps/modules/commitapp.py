@@ -18,14 +18,14 @@ from celery import Celery, signals
 
 from clusterkit.runtime import configure
 from clusterkit.runtime.compat.results.redis_client import Client
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.worker.execute import batch_job, batches
 from clusterkit.runtime.worker.node import adaptive_prefetch
 from clusterkit.runtime.worker.settle import commits
 from clusterkit.runtime.worker.settle.commits import Commits
 
 # A busy machine must not change the path that a task takes.
-batches.FAST_PATH_INTERVAL, offers.LONGEST = batch_job.SPAN, 3_600
+batches.FAST_PATH_INTERVAL, write_behind.LONGEST = batch_job.SPAN, 3_600
 adaptive_prefetch._MIN_SAMPLE = 1
 commits.LATE = float(os.environ.get("LATE", commits.LATE))
 app = configure(Celery("commitapp"))

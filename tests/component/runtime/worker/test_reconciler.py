@@ -22,7 +22,7 @@ from clusterkit.runtime.compat import versions
 from clusterkit.runtime.contract import chord_records
 from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.builtin import errbacks
-from clusterkit.runtime.core.store import chord_state, offers, task_context
+from clusterkit.runtime.core.store import chord_state, task_context, write_behind
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.worker import reconciler
@@ -76,12 +76,12 @@ class Chord:
     def hand_over(self, index: int) -> bool:
         """Count a task as the main process of a prefork node does, and return whether it was stored."""
         request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
-        offer = offers.Offer(
+        offer = write_behind.Offer(
             True, time.monotonic(), lambda _: True, self.backend.get_key_for_task(request.id)
         )
-        token = offers.current.set(offer)
+        token = write_behind.current.set(offer)
         self.backend.mark_as_done(request.id, index, request)
-        offers.current.reset(token)
+        write_behind.current.reset(token)
         assert offer.write
         return bool(self.backend.store_handed_over(offer.write))
 

@@ -25,7 +25,7 @@ from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.publish import argsrepr, priorities, refusals, retries, sender, tracing
 from clusterkit.runtime.core.publish.deadline import TimedProducer
 from clusterkit.runtime.core.publish.routes import Router
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.masking import hidden_arguments
 
 if TYPE_CHECKING:
@@ -198,7 +198,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         send = announcer.announcing(send, apps.registered_tasks(self.app))
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
-            offers.catch_up()
+            write_behind.catch_up()
             # Without `mandatory`, the broker also confirms a message that no queue receives.
             if options.get("mandatory") is None:  # Celery passes None if the call names a queue
                 options["mandatory"] = True

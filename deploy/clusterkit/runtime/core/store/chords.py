@@ -28,7 +28,7 @@ from clusterkit.runtime.contract import parameters, stored_results
 from clusterkit.runtime.contract.chord_records import Record
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store import chord_state, offers, task_context
+from clusterkit.runtime.core.store import chord_state, task_context, write_behind
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
 from clusterkit.runtime.masking import masker
@@ -131,16 +131,16 @@ class ChordBackend(ReplicatedBackend):
         """Store and publish a successful task's encoded result, or hand it over to the main process."""
         if (unstored := _unstored.get()) == []:
             unstored.append((key, value))
-        elif offer := offers.open_for(key, len(value)):
+        elif offer := write_behind.open_for(key, len(value)):
             data = ensure_bytes(value)
-            offer.write = offers.Write(key, data, self.expires or 0, self.set_command(key, data))
+            offer.write = write_behind.Write(key, data, self.expires or 0, self.set_command(key, data))
             offer.store_itself = partial(self.store_success, key, value)
         else:
-            with offers.timed():
+            with write_behind.timed():
                 if not self.try_write(key, value):
                     self.set(key, value)
 
-    def store_handed_over(self, write: offers.Write) -> bool:
+    def store_handed_over(self, write: write_behind.Write) -> bool:
         """Store one success that a pool process has handed over.
 
         Return False, and store nothing, if it would complete a chord. Only a member's run may send the body.
@@ -207,16 +207,16 @@ class ChordBackend(ReplicatedBackend):
         arguments = whole.arguments(*values, self.chord_lifetimes[0], more_keys=keys)
         words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
         command = [b"EVALSHA", chord_state.COUNT_DIGEST, *words]
-        offer = offers.open_for(key, len(stored))
+        offer = write_behind.open_for(key, len(stored))
         if offer and offer.reserve_member(whole.group_id):
-            offer.write = offers.Write(
+            offer.write = write_behind.Write(
                 key, ensure_bytes(stored), self.expires or 0, [*command, b""], is_member=True
             )
             offer.store_itself = partial(self._count_and_finish, whole, request, state, outcome, unstored)
             return False
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED
-        with server_waits.request(), offers.timed():
+        with server_waits.request(), write_behind.timed():
             if not (is_small and self.try_together(command) == b":1"):
                 if not task_context.scope.get() and task_context.needs_own_run(self.app, vars(request)):
                     whole.token = chord_state.OWN_RUN + request.id

@@ -33,7 +33,7 @@ from clusterkit.runtime.compat.results.redis_client import (
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.core import causes, server_waits
 from clusterkit.runtime.core.config import stops
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.core.store.confirmation import NotConfirmedError  # noqa: F401 - for `migrations`
 from clusterkit.runtime.errors import ClusterUnreachableError, NotAllowedError
 from clusterkit.runtime.util import probes
@@ -136,7 +136,7 @@ class RetryPolicy(Retry):
         self, do: Callable[[], Any], fail: Callable[..., Any], *args: Any, **more: Any
     ) -> Any:
         """Call ``do`` until it succeeds, and return its result. After ``seconds``, raise the last error."""
-        offers.catch_up()  # redis-py calls this method for every command
+        write_behind.catch_up()  # redis-py calls this method for every command
         start = logged_at = time.monotonic()
 
         def failed(error: Exception, *count: int) -> None:

@@ -11,7 +11,7 @@ from kombu.utils.encoding import ensure_bytes
 from clusterkit.runtime.compat.results.result_backend import BaseBackend
 from clusterkit.runtime.contract.store_keys import REPLICATED
 from clusterkit.runtime.core import server_waits
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.core.store.confirmation import CONFIRM_TIMEOUT, require_confirmation
 from clusterkit.runtime.core.store.connection import RetryPolicy, retry_timeout_of, store_client
 
@@ -107,7 +107,7 @@ class ReplicatedBackend(BaseBackend):
 
         Return the raw reply to ``write``, or None if the attempt fails or too few replicas confirm it.
         """
-        offers.catch_up()
+        write_behind.catch_up()
         notices = [[b"PUBLISH", result[0], ensure_bytes(result[1])]] if result else []
         replicas, wait = self.cluster.confirming_replicas, self._wait
         commands = [write, *wait, *notices]
@@ -120,7 +120,7 @@ class ReplicatedBackend(BaseBackend):
                 return None
             return None if is_split and not self.client.try_once(notices) else replies[0]
 
-    def try_group(self, writes: Sequence[offers.Write]) -> list[bool]:
+    def try_group(self, writes: Sequence[write_behind.Write]) -> list[bool]:
         """Store and publish ``writes`` without retrying. Return for each whether the store has confirmed it.
 
         They share a transaction, and so a flush. In a pipeline, the store would flush after each 16 KiB that

@@ -11,7 +11,7 @@ from billiard.einfo import ExceptionInfo
 from celery.app.trace import fast_trace_task
 
 from clusterkit.runtime.compat.worker import prefork, task_log
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.worker.execute import fast_path, runs
 
 #: Expected duration of a batch in seconds; after it, a process starts no further task of its batch. A process
@@ -23,7 +23,7 @@ SPAN: Final = 0.05
 Outcome = tuple[bool, Any, fast_path.Summary | None]
 #: A finished task: process id, start and end on the monotonic clock, outcome, unwritten log lines, and
 #: unstored result.
-Record = tuple[int, float, float, Outcome, list[str], offers.Write | None]
+Record = tuple[int, float, float, Outcome, list[str], write_behind.Write | None]
 #: The sum of a batch's records, if all are stored successes on the fast path: the totals, the unwritten log
 #: lines, the process id, and when the last of those tasks finished.
 Digest = tuple[fast_path.Totals, str, int, float]
@@ -93,7 +93,7 @@ def run(
     pid = os.getpid()
     first_started = started = time.monotonic()
     jobs = fast_path.parse(shared, jobs) if shared else jobs
-    turns, backlog = _Turns(slot, jobs), offers.backlog
+    turns, backlog = _Turns(slot, jobs), write_behind.backlog
     follows_member = False
     outcome: Any
     summaries: list[Any] = []
@@ -101,11 +101,11 @@ def run(
     avoidable = 0.0
     for job in jobs:
         lines: list[str] = []
-        offer = offers.Offer(bool(hands_over), started, turns.reserve_member)
+        offer = write_behind.Offer(bool(hands_over), started, turns.reserve_member)
         if follows_member and backlog and not turns.has_member_next(_group_of(job)):
             backlog.request()  # this member will wait for the commit
         try:
-            offers.current.set(None if hands_over is None else offer)
+            write_behind.current.set(None if hands_over is None else offer)
             if isinstance(job, fast_path.Call):
                 task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
                 outcome = (True, *fast_path.execute(job))
@@ -117,7 +117,7 @@ def run(
             outcome = (False, runs.Failure(ExceptionInfo()), None)
         finally:
             task_log.succeeded.held = None
-            offers.current.set(None)
+            write_behind.current.set(None)
         # However this member has ended, it must be counted after those before it.
         if backlog and follows_member and not offer.write:
             backlog.wait()

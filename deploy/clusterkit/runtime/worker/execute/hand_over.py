@@ -1,7 +1,7 @@
 """Decides whether a pool process may leave the storing of a success to the main process (`settle.commits`).
 
 It may only if Celery's tracer calls no code of the app after the write, because that code could announce the
-result by any means. `offers.catch_up` covers whatever follows in the same process through Celery. A write by
+result by any means. `write_behind.catch_up` covers whatever follows in the same process through Celery. A write by
 the task's own code is never handed over.
 
 A chord's body gets whatever context the app has set up for the run that sends it. So the store refuses a
@@ -18,7 +18,7 @@ from celery.loaders.base import BaseLoader
 
 from clusterkit.runtime.compat.worker import tracer
 from clusterkit.runtime.core.config.task_keys import is_unique
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.node import start_up
@@ -62,7 +62,7 @@ def allow(task: Any, request: Any) -> None:
     """
     # A redelivery has fewer deliveries left, and its earlier commit may have failed.
     if (
-        (offer := offers.current.get())
+        (offer := write_behind.current.get())
         and not (request.delivery_info or {}).get("redelivered")
         and not _receiver()
     ):

@@ -29,7 +29,7 @@ from clusterkit.runtime.core.store import node_reports, periodic_runs
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import host_capacity
-from clusterkit.runtime.worker.node import occupancy, running, standstill
+from clusterkit.runtime.worker.node import occupancy, running, stalls
 from clusterkit.runtime.worker.node.workload import slot_usage
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, is_consuming
 
@@ -62,7 +62,7 @@ class Reporter:
         self.sizing: dict[str, float] | None = None
         if self._store is None:
             return
-        self._watch = standstill.Watch(self._store, consumer.hostname)
+        self._watch = stalls.Watch(self._store, consumer.hostname)
         self._occupancy = occupancy.Occupancy()
         counters.expect(consumer.app.tasks)
         if isinstance(consumer.pool, solo.TaskPool):

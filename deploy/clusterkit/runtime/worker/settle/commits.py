@@ -9,7 +9,7 @@ late makes its task count as running, as if its process still waited for the sto
 cancelled, and requeued at its hard time limit or the stop timeout like any other. Meanwhile the pool
 processes store their own results, so they wait too.
 
-A pool process can request a commit and wait for it (`offers.catch_up`). The main process then takes the
+A pool process can request a commit and wait for it (`write_behind.catch_up`). The main process then takes the
 finished tasks from all batches, and the thread announces the time of that once they are stored.
 
 Skipping only the wait for replicas would gain little, because the store flushes before each reply.
@@ -35,7 +35,7 @@ from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.compat.worker.request import was_cancelled
 from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
-from clusterkit.runtime.core.store import offers
+from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.util import forks
@@ -63,7 +63,7 @@ class Success:
     outcome: Any
     lines: list[str]
     """Its unwritten log lines."""
-    write: offers.Write
+    write: write_behind.Write
     since: float = field(default_factory=time.monotonic)
     """When the main process received it."""
     is_stored: bool = False
@@ -102,7 +102,7 @@ class Commits:
     def __init__(self, consumer: _Consumer, batches: Batches) -> None:
         self._consumer, self._batches = consumer, batches
         #: Its pipe also reports a finished commit. Before kombu 5.7, `call_soon` does not wake the loop.
-        self._backlog = offers.backlog = offers.Backlog()
+        self._backlog = write_behind.backlog = write_behind.Backlog()
         self._is_started = False
         #: The successes that are not settled, oldest first.
         self.pending: dict[Success, None] = {}
@@ -160,7 +160,7 @@ class Commits:
     def answer_requests(self) -> None:
         """Start the commit that pool processes wait for, if any. Call this while the event loop cannot."""
         try:
-            is_requested = offers.REQUEST in os.read(self._backlog.pipe[0], 65_536)
+            is_requested = write_behind.REQUEST in os.read(self._backlog.pipe[0], 65_536)
         except BlockingIOError:
             is_requested = False
         if is_requested:

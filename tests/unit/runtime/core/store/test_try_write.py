@@ -12,7 +12,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime.core.store import replication
-from clusterkit.runtime.core.store.offers import Write
+from clusterkit.runtime.core.store.write_behind import Write
 from tests.support.servers.resultstore import ADDRESSES, Store, running, wait_until
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from celery.app import trace
 from celery.loaders.app import AppLoader
 
 from clusterkit.runtime.compat.worker import tracer
-from clusterkit.runtime.core.store import backend, offers
+from clusterkit.runtime.core.store import backend, write_behind
 from clusterkit.runtime.core.store.chord_state import COUNT_DIGEST
 from clusterkit.runtime.worker import wrappers
 from clusterkit.runtime.worker.execute import batch_job, hand_over, revokes, runs
@@ -25,7 +25,7 @@ MEMBER = {"group": "header", "group_index": 0}
 
 def echo(value: Any = 1, *, contacts: bool = False, **_: Any) -> Any:
     if contacts:
-        offers.catch_up()
+        write_behind.catch_up()
     return value
 
 
@@ -80,8 +80,8 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
 
     monkeypatch.setattr(backend.Backend, "try_together", record)
     monkeypatch.setattr(revokes, "marks", bytearray(revokes.MARKS) + b"\1")  # the revoked ids are loaded
-    monkeypatch.setattr(offers, "LONGEST", 3_600)
-    monkeypatch.setattr(offers, "backlog", backlog := offers.Backlog())
+    monkeypatch.setattr(write_behind, "LONGEST", 3_600)
+    monkeypatch.setattr(write_behind, "backlog", backlog := write_behind.Backlog())
     backlog.stored_until[0] = 1e18  # no main process is needed
     monkeypatch.setattr(batch_job, "SPAN", 3_600)
     monkeypatch.setattr(batch_job, "progress", [runs.Progress()])
@@ -108,11 +108,11 @@ def test_stores_its_own_result_without_an_offer(process: Process, hands_over: bo
 
 
 def test_stores_a_large_result_itself(process: Process) -> None:
-    assert not process.run({"value": "x" * offers.LARGEST})
+    assert not process.run({"value": "x" * write_behind.LARGEST})
 
 
 def test_stores_the_result_of_a_long_run_itself(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(offers, "LONGEST", 0)
+    monkeypatch.setattr(write_behind, "LONGEST", 0)
     assert not process.run()
 
 
@@ -149,7 +149,7 @@ def test_stores_the_result_of_a_run_that_has_used_the_store_or_the_broker(proces
 
 def test_takes_its_result_back_if_code_around_the_tracer_uses_the_store(process: Process) -> None:
     def around(run: Any) -> Any:
-        return lambda *call: (run(*call), offers.catch_up())[0]
+        return lambda *call: (run(*call), write_behind.catch_up())[0]
 
     process.around = around
     assert not any(process.run_batch({}, MEMBER, MEMBER, MEMBER))

@@ -14,8 +14,8 @@ from celery.exceptions import Reject
 from redis.exceptions import NoPermissionError
 
 from clusterkit.runtime.compat.internals import exception_of
-from clusterkit.runtime.core.store import backend, offers
-from clusterkit.runtime.core.store.offers import Write
+from clusterkit.runtime.core.store import backend, write_behind
+from clusterkit.runtime.core.store.write_behind import Write
 from clusterkit.runtime.worker.settle import commits
 from tests.support.harness import eventually
 from tests.support.servers.resultstore import cluster_file
@@ -37,7 +37,7 @@ class Node:
         self.settled, self.shown = list[commits.Success](), list[commits.Success]()
         batches: Any = SimpleNamespace(settle_stored=self.settled.extend, show=self.shown.append)
         batches.collect = lambda: self.add(b"collected")
-        monkeypatch.setattr(offers, "backlog", None)  # to restore it
+        monkeypatch.setattr(write_behind, "backlog", None)  # to restore it
         self.commits = commits.Commits(consumer, batches)
 
     def _try_group(self, writes: list[Write]) -> list[bool]:
@@ -96,10 +96,10 @@ def test_a_denied_result_or_a_chords_last_member_requeues_only_its_own_task(node
 
 
 def test_a_process_that_catches_up_waits_for_the_results_in_its_batch(node: Node) -> None:
-    assert offers.backlog
-    offers.backlog.add()
+    assert write_behind.backlog
+    write_behind.backlog.add()
     with ThreadPoolExecutor() as process:
-        caught_up = process.submit(offers.catch_up)
+        caught_up = process.submit(write_behind.catch_up)
         eventually(lambda: node.commits.answer_requests() or node.groups, what="the commit has begun")
         assert wait([caught_up], timeout=0.1).not_done
         node.is_open.set()

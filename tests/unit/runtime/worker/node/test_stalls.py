@@ -18,7 +18,7 @@ from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.queues.statistics import Queue
-from clusterkit.runtime.worker.node import standstill
+from clusterkit.runtime.worker.node import stalls
 from tests.support.servers.resultstore import Store, running
 
 HOUR = 3_600
@@ -45,7 +45,7 @@ class Node:
         self.restart()
 
     def restart(self) -> None:
-        self.watch, self.counters = standstill.Watch(self.store, "io.b@h1"), task_counters.Counters()
+        self.watch, self.counters = stalls.Watch(self.store, "io.b@h1"), task_counters.Counters()
 
     def report(self) -> counters.Report:
         busy = len(state.active_requests)
@@ -80,7 +80,7 @@ def node(store: Store, monkeypatch: pytest.MonkeyPatch) -> Node:
     store_client(store.file("operator"), retry_for=0).flushall()
     clock = SimpleNamespace(now=1.8e9)
     clock.time = clock.monotonic = lambda: clock.now
-    monkeypatch.setattr(standstill, "time", clock)
+    monkeypatch.setattr(stalls, "time", clock)
     for name, value in (("active_requests", set()), ("reserved_requests", set()), ("all_total_count", [0])):
         monkeypatch.setattr(state, name, value)
     return Node(store_client(store.file("worker"), retry_for=0), clock)
