@@ -135,7 +135,7 @@ class Degraded(TypedDict):
     at: float
 
 
-class Standstill(TypedDict):
+class Stall(TypedDict):
     """For how many ``seconds`` all slots of a node have been occupied without a task finishing."""
 
     seconds: int
@@ -168,7 +168,7 @@ class Report:
     running: dict[str, int] = field(default_factory=dict)
     deferred: dict[str, int] = field(default_factory=dict)
     """By queue: running tasks (without those on the fast path), and messages that are still deferred."""
-    standstill: Standstill | None = None
+    standstill: Stall | None = None
     clock_ahead: float | None = None
     """The seconds by which the node's clock is ahead of the result store's."""
     retrying: dict[str, Retrying] = field(default_factory=dict)

@@ -76,14 +76,14 @@ class Chord:
     def hand_over(self, index: int) -> bool:
         """Count a task as the main process of a prefork node does, and return whether it was stored."""
         request = Context(id=f"part-{index}", group=self.id, group_index=index, chord=self.body)
-        offer = write_behind.Offer(
+        buffer = write_behind.WriteBuffer(
             True, time.monotonic(), lambda _: True, self.backend.get_key_for_task(request.id)
         )
-        token = write_behind.current.set(offer)
+        token = write_behind.current.set(buffer)
         self.backend.mark_as_done(request.id, index, request)
         write_behind.current.reset(token)
-        assert offer.write
-        return bool(self.backend.store_handed_over(offer.write))
+        assert buffer.write
+        return bool(self.backend.store_handed_over(buffer.write))
 
     def reconcile(self, activity: Activity = Activity.QUIET) -> None:
         reconciler.reconcile(self.backend, lambda: activity)

@@ -129,7 +129,7 @@ def test_a_reporting_node_with_a_free_slot_must_answer(app: Celery) -> None:
 
 @pytest.mark.parametrize(("is_stuck", "expected"), [(False, [9, 9]), (True, [])])
 def test_probes_do_not_pile_up_in_a_busy_queue(app: Celery, is_stuck: bool, expected: list[int]) -> None:
-    standstill = counters.Standstill(seconds=20, tasks=["work"], usual=None, allowed=0)
+    standstill = counters.Stall(seconds=20, tasks=["work"], usual=None, allowed=0)
     full = replace(report("work", 5, 2), standstill=standstill if is_stuck else None)
     with app.connection_for_write() as connection:
         connection.default_channel.queue_purge("cpu")

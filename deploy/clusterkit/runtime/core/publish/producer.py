@@ -198,7 +198,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         send = announcer.announcing(send, apps.registered_tasks(self.app))
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
-            write_behind.catch_up()
+            write_behind.flush()
             # Without `mandatory`, the broker also confirms a message that no queue receives.
             if options.get("mandatory") is None:  # Celery passes None if the call names a queue
                 options["mandatory"] = True

@@ -131,10 +131,10 @@ class ChordBackend(ReplicatedBackend):
         """Store and publish a successful task's encoded result, or hand it over to the main process."""
         if (unstored := _unstored.get()) == []:
             unstored.append((key, value))
-        elif offer := write_behind.open_for(key, len(value)):
+        elif buffer := write_behind.open_for(key, len(value)):
             data = ensure_bytes(value)
-            offer.write = write_behind.Write(key, data, self.expires or 0, self.set_command(key, data))
-            offer.store_itself = partial(self.store_success, key, value)
+            buffer.write = write_behind.Write(key, data, self.expires or 0, self.set_command(key, data))
+            buffer.write_through = partial(self.store_success, key, value)
         else:
             with write_behind.timed():
                 if not self.try_write(key, value):
@@ -207,12 +207,12 @@ class ChordBackend(ReplicatedBackend):
         arguments = whole.arguments(*values, self.chord_lifetimes[0], more_keys=keys)
         words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
         command = [b"EVALSHA", chord_state.COUNT_DIGEST, *words]
-        offer = write_behind.open_for(key, len(stored))
-        if offer and offer.reserve_member(whole.group_id):
-            offer.write = write_behind.Write(
+        buffer = write_behind.open_for(key, len(stored))
+        if buffer and buffer.reserve_member(whole.group_id):
+            buffer.write = write_behind.Write(
                 key, ensure_bytes(stored), self.expires or 0, [*command, b""], is_member=True
             )
-            offer.store_itself = partial(self._count_and_finish, whole, request, state, outcome, unstored)
+            buffer.write_through = partial(self._count_and_finish, whole, request, state, outcome, unstored)
             return False
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED

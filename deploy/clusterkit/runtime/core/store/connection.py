@@ -136,7 +136,7 @@ class RetryPolicy(Retry):
         self, do: Callable[[], Any], fail: Callable[..., Any], *args: Any, **more: Any
     ) -> Any:
         """Call ``do`` until it succeeds, and return its result. After ``seconds``, raise the last error."""
-        write_behind.catch_up()  # redis-py calls this method for every command
+        write_behind.flush()  # redis-py calls this method for every command
         start = logged_at = time.monotonic()
 
         def failed(error: Exception, *count: int) -> None:

@@ -107,7 +107,7 @@ class ReplicatedBackend(BaseBackend):
 
         Return the raw reply to ``write``, or None if the attempt fails or too few replicas confirm it.
         """
-        write_behind.catch_up()
+        write_behind.flush()
         notices = [[b"PUBLISH", result[0], ensure_bytes(result[1])]] if result else []
         replicas, wait = self.cluster.confirming_replicas, self._wait
         commands = [write, *wait, *notices]

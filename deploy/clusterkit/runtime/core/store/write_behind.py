@@ -1,10 +1,10 @@
-"""Lets a pool process hand a task's encoded success to its main process, instead of waiting for the store.
+"""Write-behind of results: a pool process passes a success to its main process, which stores it later.
 
 `worker.execute.hand_over` decides which tasks may do so, and `worker.settle.commits` stores the results.
 
-On stock Celery, a process has stored a result before it does anything else. `catch_up` keeps that order for
-whatever can observe it: every command to the store and every task message waits for the results that its
-process has handed over. A run that does either stores its own result, since another task may act on it.
+On stock Celery, a process has stored a result before it does anything else. `flush` keeps that order for
+whatever can observe it: every store command and every task message waits for the results that its process
+has handed over. A run that does either stores its own result, since another task may act on it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from clusterkit.runtime.core import server_waits
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-#: The most bytes of a result. A batch's shared memory must hold several.
+#: The size in bytes above which a task stores its own result. A batch's shared memory must hold several.
 LARGEST: Final = 16_384
-#: Seconds from which a task stores its own result, because the store's share of its time is small.
+#: The run time in seconds from which a task stores its own result, because the write then adds little.
 LONGEST: Final = 1.0
-#: What a pool process writes to the `Backlog`'s pipe.
+#: The byte that a pool process writes to the `Backlog`'s pipe to request a commit.
 REQUEST: Final = b"?"
 #: The shortest and the longest seconds between two checks for a commit.
 _POLL_INTERVALS: Final = 0.0005, 0.05
@@ -53,9 +53,9 @@ class Backlog:
         self.pipe = os.pipe()
         for end in self.pipe:
             os.set_blocking(end, False)
-        #: Shared: whatever was handed over before this time, on the monotonic clock, is stored or requeued.
+        #: A monotonic time in shared memory. All results handed over before it are stored or requeued.
         self.stored_until = memoryview(mmap.mmap(-1, 8)).cast("d")
-        #: When this process has requested the commit of its results. Infinite if it has yet to.
+        #: When this process requested a commit. Infinite if it has handed over a result since then.
         self._requested = 0.0
 
     def add(self) -> None:
@@ -82,27 +82,30 @@ class Backlog:
 #: None outside a prefork node with group commits.
 backlog: Backlog | None = None
 #: The number of this process's store commands and task messages, in any thread.
-_contacts = 0
+_operations = 0
 
 
 @dataclass(slots=True)
-class Offer:
-    """The main process's offer to store the success of one run. As a context manager, it times a write."""
+class WriteBuffer:
+    """Holds one run's result for the main process. As a context manager, it times the task's own write."""
 
     is_open: bool
-    """If not, the task stores its own result, but the offer still records whether it had to."""
+    """Whether the buffer accepts the result. If not, it only measures the task's own write."""
     started: float
-    """On the monotonic clock."""
+    """When the run started, on the monotonic clock."""
     reserve_member: Callable[[str], bool]
     """Takes a chord's group id, and returns whether this process will run another member next."""
     key: bytes | None = None
     """The result's key. Set once the function has returned, and only if no code of the app follows."""
     write: Write | None = None
-    store_itself: Callable[[], object] | None = None
+    write_through: Callable[[], object] | None = None
+    """Stores the buffered result from this process after all."""
     waited: float = 0.0
     """Seconds that the task has waited for its own write."""
-    could_hand_over: bool = False
-    contacts: int = field(default_factory=lambda: _contacts)
+    is_eligible: bool = False
+    """Whether the run met all conditions for a write-behind, even if the buffer is not open."""
+    operations: int = field(default_factory=lambda: _operations)
+    """The value of `_operations` when the run started."""
 
     def __enter__(self) -> None:
         self.waited -= time.monotonic()
@@ -112,31 +115,31 @@ class Offer:
 
 
 #: None outside the batches of a prefork node.
-current: Final[ContextVar[Offer | None]] = ContextVar("offer", default=None)
+current: Final[ContextVar[WriteBuffer | None]] = ContextVar("write_buffer", default=None)
 _UNTIMED: Final = contextlib.nullcontext()
 
 
-def open_for(key: bytes, size: int) -> Offer | None:
-    """Return the offer that takes the result ``key`` of ``size`` bytes. With None, the caller stores it."""
-    offer = current.get()
-    if offer is None or offer.key != key:
+def open_for(key: bytes, size: int) -> WriteBuffer | None:
+    """Return the buffer for the result ``key`` of ``size`` bytes, or None if the caller must store it."""
+    buffer = current.get()
+    if buffer is None or buffer.key != key:
         return None
-    offer.key = None
-    is_short = time.monotonic() - offer.started < LONGEST
-    offer.could_hand_over = size <= LARGEST and is_short and offer.contacts == _contacts
-    return offer if offer.could_hand_over and offer.is_open else None
+    buffer.key = None
+    is_short = time.monotonic() - buffer.started < LONGEST
+    buffer.is_eligible = size <= LARGEST and is_short and buffer.operations == _operations
+    return buffer if buffer.is_eligible and buffer.is_open else None
 
 
-def catch_up() -> None:
-    """Store what this process has handed over. Call this before each store command and each task message."""
-    global _contacts  # noqa: PLW0603 - a context variable would miss the task's threads
+def flush() -> None:
+    """Wait until this process's results are stored. Call this before each store command and task message."""
+    global _operations  # noqa: PLW0603 - a context variable would miss the task's threads
     if backlog is None:
         return
-    _contacts += 1
+    _operations += 1
     backlog.wait()
-    if (offer := current.get()) and offer.write and offer.store_itself:  # code that wraps Celery's tracer
-        offer.write = None
-        offer.store_itself()
+    if (buffer := current.get()) and buffer.write and buffer.write_through:  # code that wraps Celery's tracer
+        buffer.write = None
+        buffer.write_through()
 
 
 def timed() -> contextlib.AbstractContextManager[None]:

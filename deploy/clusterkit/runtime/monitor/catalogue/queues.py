@@ -25,7 +25,7 @@ from clusterkit.runtime.util.plurals import counted
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from clusterkit.runtime.contract.counters import Standstill
+    from clusterkit.runtime.contract.counters import Stall
     from clusterkit.runtime.monitor.catalogue.model import Facts
     from clusterkit.runtime.monitor.catalogue.setup import Setup
     from clusterkit.runtime.monitor.queues.statistics import Queue
@@ -204,7 +204,7 @@ def failed_tasks_nearly_full(facts: Facts) -> Iterator[Finding]:
     return _of_failed_tasks(facts, full=False)
 
 
-def _limit(node: Standstill) -> float:
+def _limit(node: Stall) -> float:
     return max(_STALLED_AFTER, _STALLED_FACTOR * (node["usual"] or 0), node["allowed"])
 
 

@@ -87,8 +87,8 @@ def run(
         hands_over: Whether the main process offers to store successes. None if it never does.
 
     Returns:
-        The seconds that the tasks would have taken with that offer, those that the last task waited for the
-        store, the record of that task, and the sum of the records before it.
+        The seconds that the tasks would have taken with write-behind, those that the last task waited for
+        the store, the record of that task, and the sum of the records before it.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
@@ -101,11 +101,11 @@ def run(
     avoidable = 0.0
     for job in jobs:
         lines: list[str] = []
-        offer = write_behind.Offer(bool(hands_over), started, turns.reserve_member)
+        buffer = write_behind.WriteBuffer(bool(hands_over), started, turns.reserve_member)
         if follows_member and backlog and not turns.has_member_next(_group_of(job)):
             backlog.request()  # this member will wait for the commit
         try:
-            write_behind.current.set(None if hands_over is None else offer)
+            write_behind.current.set(None if hands_over is None else buffer)
             if isinstance(job, fast_path.Call):
                 task_log.succeeded.held, task_log.succeeded.held_id = lines, job.headers["id"]
                 outcome = (True, *fast_path.execute(job))
@@ -119,22 +119,22 @@ def run(
             task_log.succeeded.held = None
             write_behind.current.set(None)
         # However this member has ended, it must be counted after those before it.
-        if backlog and follows_member and not offer.write:
+        if backlog and follows_member and not buffer.write:
             backlog.wait()
-        follows_member = bool(offer.write and offer.write.is_member)
+        follows_member = bool(buffer.write and buffer.write.is_member)
         now = time.monotonic()
-        record = pid, started, now, outcome, lines, offer.write
-        if offer.could_hand_over and not offer.write:
-            avoidable += offer.waited
+        record = pid, started, now, outcome, lines, buffer.write
+        if buffer.is_eligible and not buffer.write:
+            avoidable += buffer.waited
         goes_on = turns.advance(record)
-        if backlog and offer.write:
+        if backlog and buffer.write:
             backlog.add()
         if not goes_on:
             break
         prefork.limits.tasks -= 1
-        summaries.append(None if offer.write else outcome[2])
+        summaries.append(None if buffer.write else outcome[2])
         earlier_lines += lines
         started = now
     is_plain = summaries and None not in summaries
     digest = (fast_path.total(summaries), "".join(earlier_lines), pid, started) if is_plain else None
-    return now - first_started - avoidable, offer.waited, record, digest
+    return now - first_started - avoidable, buffer.waited, record, digest

@@ -1,8 +1,8 @@
 """Decides whether a pool process may leave the storing of a success to the main process (`settle.commits`).
 
 It may only if Celery's tracer calls no code of the app after the write, because that code could announce the
-result by any means. `write_behind.catch_up` covers whatever follows in the same process through Celery. A write by
-the task's own code is never handed over.
+result by any means. `write_behind.flush` covers the later store commands and messages of the same process. A
+write by the task's own code is never handed over.
 
 A chord's body gets whatever context the app has set up for the run that sends it. So the store refuses a
 handed-over count that would complete a chord, and that task runs again. To spare it that, a member is handed
@@ -62,8 +62,8 @@ def allow(task: Any, request: Any) -> None:
     """
     # A redelivery has fewer deliveries left, and its earlier commit may have failed.
     if (
-        (offer := write_behind.current.get())
+        (buffer := write_behind.current.get())
         and not (request.delivery_info or {}).get("redelivered")
         and not _receiver()
     ):
-        offer.key = task.backend.get_key_for_task(request.id)
+        buffer.key = task.backend.get_key_for_task(request.id)

@@ -62,7 +62,7 @@ class Reporter:
         self.sizing: dict[str, float] | None = None
         if self._store is None:
             return
-        self._watch = stalls.Watch(self._store, consumer.hostname)
+        self._stalls = stalls.StallDetector(self._store, consumer.hostname)
         self._occupancy = occupancy.Occupancy()
         counters.expect(consumer.app.tasks)
         if isinstance(consumer.pool, solo.TaskPool):
@@ -140,7 +140,7 @@ class Reporter:
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         occupants = self._occupancy.measure(of_all_names)
-        return replace(report, standstill=self._watch.measure(of_all_names), occupants=occupants)
+        return replace(report, standstill=self._stalls.measure(of_all_names), occupants=occupants)
 
     def _check_clock(self) -> float:
         ahead = node_reports.clock_ahead(self._store)

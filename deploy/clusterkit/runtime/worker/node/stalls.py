@@ -20,7 +20,7 @@ from clusterkit.runtime.contract.store_keys import RUN_TIMES
 from clusterkit.runtime.core.config import profiles
 
 if TYPE_CHECKING:
-    from clusterkit.runtime.contract.counters import Counts, Report, Standstill
+    from clusterkit.runtime.contract.counters import Counts, Report, Stall
 
 #: Run times are kept for five full weeks, which covers a monthly task. An outlier is forgotten after that.
 _WEEK, _WEEKS = 7 * 86_400, 6
@@ -28,24 +28,25 @@ _WEEK, _WEEKS = 7 * 86_400, 6
 _LONG_TASKS: Final = 3 * 3_600
 
 
-class Watch:
-    """Follows the reports of the Celery node ``hostname``. Errors of ``store`` propagate."""
+class StallDetector:
+    """Detects a stall from the reports of the Celery node ``hostname``. Errors of ``store`` propagate."""
 
     def __init__(self, store: Any, hostname: str) -> None:
         self._store, self._node = store, logical(hostname).partition("@")[0]
-        #: The counters whose run times are stored; None before the first report.
+        #: The counters of the previous report, whose run times are already stored.
         self._recorded: dict[str, Counts] = {}
         #: The latest sample of a full node, and when it was first taken, on the monotonic clock.
         self._full: tuple[object, float] | None = None
 
-    def measure(self, report: Report) -> Standstill | None:
+    def measure(self, report: Report) -> Stall | None:
         """Store the run times in ``report``. Return None unless the node is full and has finished nothing."""
         self._record(report.tasks)
         running = snapshot(state.active_requests)
         held = running | snapshot(state.reserved_requests)
-        # Not the counted outcomes, which omit `Ignore`. A requeued run has not finished.
+        # The node's own counters omit `Ignore`, so use Celery's. A requeued run has not finished.
         ended = state.all_total_count[0] - len(running) - sum(task.requeued for task in report.tasks.values())
-        # A blocked event loop starts none of its tasks. Tasks that pass through to be delayed are no sign.
+        # With idle slots, the node is stalled only if it keeps holding the same tasks, as when its event loop
+        # is blocked. Tasks that it receives only to delay them change the sample.
         sample = ended, {request.id for request in held} if len(running) < report.slots else set()
         if len(held) < max(report.slots, 1):
             self._full = None
@@ -55,9 +56,9 @@ class Watch:
             return self._describe(running or held, time.monotonic() - self._full[1])
         return None
 
-    def _describe(self, requests: Any, seconds: float) -> Standstill:
+    def _describe(self, requests: Any, seconds: float) -> Stall:
         names, longest = sorted({request.type for request in requests}), self._longest()
-        # A new task is expected to resemble the node's others. Built-in tasks, such as probes, say nothing.
+        # A new task is expected to resemble the node's others. Built-in tasks, such as probes, do not count.
         own = [
             seconds for name, seconds in longest.items() if not name.startswith(("celery.", "clusterkit."))
         ]
@@ -95,10 +96,10 @@ class Watch:
 
 def _longest_since(before: dict[str, Counts], now: dict[str, Counts]) -> dict[str, float]:
     """Return, by task name, an upper bound of the successful runs that ``now`` has and ``before`` lacks."""
-    found = {}
+    longest = {}
     for name, counts in now.items():
         earlier = before[name].ran if name in before else Histogram()
         buckets = zip((*BOUNDS, math.inf), earlier.buckets, counts.ran.buckets, strict=True)
         if bounds := [bound for bound, old, new in buckets if new > old]:
-            found[name] = min(bounds[-1], counts.ran.sum - earlier.sum)
-    return found
+            longest[name] = min(bounds[-1], counts.ran.sum - earlier.sum)
+    return longest

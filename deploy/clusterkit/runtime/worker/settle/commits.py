@@ -9,7 +9,7 @@ late makes its task count as running, as if its process still waited for the sto
 cancelled, and requeued at its hard time limit or the stop timeout like any other. Meanwhile the pool
 processes store their own results, so they wait too.
 
-A pool process can request a commit and wait for it (`write_behind.catch_up`). The main process then takes the
+A pool process can request a commit and wait for it (`write_behind.flush`). The main process then takes the
 finished tasks from all batches, and the thread announces the time of that once they are stored.
 
 Skipping only the wait for replicas would gain little, because the store flushes before each reply.

@@ -12,7 +12,7 @@ from itertools import cycle
 
 import pytest
 
-from clusterkit.runtime.contract.counters import Counts, Histogram, Report, Standstill
+from clusterkit.runtime.contract.counters import Counts, Histogram, Report, Stall
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose, load
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
 from clusterkit.runtime.monitor.flower.incidents import Incidents
@@ -99,9 +99,7 @@ def test_a_paused_or_unserved_queue_has_another_entry() -> None:
 def test_a_standstill_counts_once_it_is_unusual(
     seconds: int, usual: int | None, allowed: int, is_late: bool
 ) -> None:
-    node = replace(
-        NODE, standstill=Standstill(seconds=seconds, tasks=["resize"], usual=usual, allowed=allowed)
-    )
+    node = replace(NODE, standstill=Stall(seconds=seconds, tasks=["resize"], usual=usual, allowed=allowed))
     said = [f"none has finished for {seconds}s" in finding.what for finding in judge(STANDING, node)]
     assert said == [True] * is_late
 

@@ -25,7 +25,7 @@ MEMBER = {"group": "header", "group_index": 0}
 
 def echo(value: Any = 1, *, contacts: bool = False, **_: Any) -> Any:
     if contacts:
-        write_behind.catch_up()
+        write_behind.flush()
     return value
 
 
@@ -103,7 +103,7 @@ def test_hands_over_the_encoded_result_with_its_expiry(process: Process) -> None
 
 
 @pytest.mark.parametrize("hands_over", [False, None])
-def test_stores_its_own_result_without_an_offer(process: Process, hands_over: bool | None) -> None:
+def test_stores_its_own_result_without_an_open_buffer(process: Process, hands_over: bool | None) -> None:
     assert not process.run(hands_over=hands_over)
 
 
@@ -149,7 +149,7 @@ def test_stores_the_result_of_a_run_that_has_used_the_store_or_the_broker(proces
 
 def test_takes_its_result_back_if_code_around_the_tracer_uses_the_store(process: Process) -> None:
     def around(run: Any) -> Any:
-        return lambda *call: (run(*call), write_behind.catch_up())[0]
+        return lambda *call: (run(*call), write_behind.flush())[0]
 
     process.around = around
     assert not any(process.run_batch({}, MEMBER, MEMBER, MEMBER))

@@ -45,7 +45,7 @@ class Node:
         self.restart()
 
     def restart(self) -> None:
-        self.watch, self.counters = stalls.Watch(self.store, "io.b@h1"), task_counters.Counters()
+        self.watch, self.counters = stalls.StallDetector(self.store, "io.b@h1"), task_counters.Counters()
 
     def report(self) -> counters.Report:
         busy = len(state.active_requests)

@@ -95,13 +95,13 @@ def test_a_denied_result_or_a_chords_last_member_requeues_only_its_own_task(node
     assert outcomes == {b"a": "success", b"other": "success"}
 
 
-def test_a_process_that_catches_up_waits_for_the_results_in_its_batch(node: Node) -> None:
+def test_a_process_that_flushes_waits_for_the_results_in_its_batch(node: Node) -> None:
     assert write_behind.backlog
     write_behind.backlog.add()
     with ThreadPoolExecutor() as process:
-        caught_up = process.submit(write_behind.catch_up)
+        flushed = process.submit(write_behind.flush)
         eventually(lambda: node.commits.answer_requests() or node.groups, what="the commit has begun")
-        assert wait([caught_up], timeout=0.1).not_done
+        assert wait([flushed], timeout=0.1).not_done
         node.is_open.set()
     assert node.finish() == {b"collected": "success"}
 
