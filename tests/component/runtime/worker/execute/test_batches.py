@@ -409,7 +409,7 @@ def test_a_message_on_the_fast_path_crosses_only_ten_more_modules(
         "batch_job",
         "retries",
         "log_lines",
-        "offers",
+        "write_behind",
         "fast_path",
         "notices",
         "tracer",
