@@ -59,7 +59,7 @@ def test_warns_before_half_full_but_not_when_level_at_60_percent(cluster: LocalC
     model = cluster.model
     login = metrics.login(model)
 
-    def observe() -> tuple[facts.Facts, str]:
+    def observe() -> tuple[facts.ClusterState, str]:
         observed = facts.query(model, lambda: Hosts(()), doctor=True)
         return observed, "".join(line for line in judge(observed).remarks if "will be full" in line)
 

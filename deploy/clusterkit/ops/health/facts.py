@@ -80,7 +80,7 @@ class Worker:
 
 
 @dataclass(frozen=True)
-class Facts:
+class ClusterState:
     """A snapshot of the cluster's state. What an unreachable component would report is empty."""
 
     cluster: Cluster
@@ -174,7 +174,7 @@ def query(
     doctor: bool = False,
     deadline: float = 0,
     report: Callable[[str], None] = lambda _: None,
-) -> Facts:
+) -> ClusterState:
     """Connect to ``cluster`` and `collect` its state. Raise NoClusterError if it was never deployed.
 
     After a timeout, try again with more time, until ``deadline`` seconds have passed; ``report`` gets a line
@@ -203,7 +203,7 @@ def query(
     return replace(facts, failed_jobs=failed.all, observed=(*facts.observed, *others))
 
 
-def _has_silent_node(found: Facts) -> bool:
+def _has_silent_node(found: ClusterState) -> bool:
     answered = {logical(name) for name in found.workers.get("active", ())}
     return bool(found.workers) and any(
         logical(f"{service.name.removeprefix('worker-')}@{service.host}") not in answered
@@ -214,7 +214,9 @@ def _has_silent_node(found: Facts) -> bool:
     )
 
 
-def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float, *, doctor: bool) -> Facts:
+def _attempt(
+    cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float, *, doctor: bool
+) -> ClusterState:
     file = ClusterFile.load(cluster.operator_file)
     app = join(configure(Celery("clusterkit")), file)
     if doctor:
@@ -240,7 +242,7 @@ def collect(  # noqa: PLR0913 - one client for each component
     *,
     doctor: bool = False,
     seconds: float = _FIRST_ATTEMPT,
-) -> Facts:
+) -> ClusterState:
     """Query all components in parallel, waiting about ``seconds`` for one that is unresponsive.
 
     With ``doctor``, there is no deadline, and the data that only the doctor's rules need is collected too.
@@ -288,7 +290,7 @@ def collect(  # noqa: PLR0913 - one client for each component
     replies = None if _alarmed(members or ()) else result(workers, "brokers")
     in_store = result(stored, "results") or {}
     parts = {"brokers": members, "worker nodes": replies, "queues": contents}
-    return Facts(
+    return ClusterState(
         cluster,
         now,
         hosts,

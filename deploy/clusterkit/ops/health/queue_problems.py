@@ -16,7 +16,7 @@ from clusterkit.runtime.contract.queues import DUE_EXCHANGE, REVOKES
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.monitor.catalogue.topology import Topology
-lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.facts import ClusterState
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.remote.management import Queue
 
@@ -37,7 +37,7 @@ def belongs_to_app(cluster: Cluster, queue: Queue) -> bool:
     return not had_tasks and app_queues.grants(names, queue.name, cluster.queues)
 
 
-def compare(facts: Facts) -> Topology:
+def compare(facts: ClusterState) -> Topology:
     """Return how the broker's contents differ from the inventory."""
     cluster, queues, declared = facts.cluster, facts.queues, facts.declared
     wanted = fitted(topology.declared(cluster), facts.version)

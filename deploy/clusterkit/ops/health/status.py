@@ -15,7 +15,7 @@ from clusterkit.ops.health import (
     deployments,
     queue_problems,
 )
-from clusterkit.ops.health.facts import Facts, query_workers
+from clusterkit.ops.health.facts import ClusterState, query_workers
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus, ServiceStatus
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
@@ -25,7 +25,7 @@ from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor import catalogue
-from clusterkit.runtime.monitor.catalogue import Finding, Severity
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, Severity
 from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.deployments import DevSession
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, EditedFiles, FullDisks
@@ -125,13 +125,13 @@ class Status:
         }
 
 
-def observations(facts: Facts) -> catalogue.Facts:
+def observations(facts: ClusterState) -> Facts:
     """Return what the queries have observed, for the catalogue. What they could not is left out."""
     cluster, hosts = facts.cluster, facts.hosts
     elsewhere = {
         node: clock for node, clock in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
     }
-    return catalogue.Facts(
+    return Facts(
         setup_of(cluster),
         deployments.observe(cluster),
         Services(hosts.services),
@@ -155,7 +155,7 @@ def observations(facts: Facts) -> catalogue.Facts:
     )
 
 
-def _of_queues(facts: Facts) -> Iterator[object]:
+def _of_queues(facts: ClusterState) -> Iterator[object]:
     own = {
         name for name, queue in facts.queues.items() if queue_problems.belongs_to_app(facts.cluster, queue)
     }
@@ -166,16 +166,16 @@ def _of_queues(facts: Facts) -> Iterator[object]:
         yield queue_problems.compare(facts)
 
 
-def _of_store(facts: Facts) -> tuple[object, ...]:
+def _of_store(facts: ClusterState) -> tuple[object, ...]:
     return WriteTest(facts.write_error), facts.flush, Paused(tuple(facts.paused)), Reports(facts.reports)
 
 
-def _settings(facts: Facts, *verdicts: Verdict) -> tuple[ServerSetting, ...]:
+def _settings(facts: ClusterState, *verdicts: Verdict) -> tuple[ServerSetting, ...]:
     checks = (check for check in (*facts.broker_checks, *facts.store_checks) if check.verdict in verdicts)
     return tuple(ServerSetting(check.name, str(check.verdict), check.what, check.fix) for check in checks)
 
 
-def _exports(facts: Facts) -> Exports:
+def _exports(facts: ClusterState) -> Exports:
     cluster, stats = facts.cluster, facts.workers.get("stats", {})
     wanted = {name: worker.node_file(cluster, node).digest() for name, node in cluster.external.items()}
     if cluster.external_scheduler:
@@ -191,7 +191,7 @@ def _under_dev(finding: Finding) -> Finding:
     return replace(finding, remedy=Manual(f"first stop `clusterkit dev` with Ctrl-C; {finding.remedy}"))
 
 
-def judge(facts: Facts) -> Status:
+def judge(facts: ClusterState) -> Status:
     """Evaluate the catalogue of problems on ``facts``."""
     cluster, hosts, paused, observed = facts.cluster, facts.hosts, facts.paused, observations(facts)
     workers, findings = observed.get(Workers) or Workers(()), catalogue.diagnose(observed)

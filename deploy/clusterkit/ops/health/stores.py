@@ -21,7 +21,7 @@ from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.monitor import store_election
 from clusterkit.runtime.monitor.catalogue.store_servers import StoreDamage, Stores
 from clusterkit.runtime.monitor.store_election import Phase
-lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.facts import ClusterState
 lazy from clusterkit.ops.health.models import ServiceStatus
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -87,7 +87,7 @@ class StoreServers:
         return store_election.ask_sentinel(self.address(host), execute, self._file.result_master)
 
 
-def observe(facts: Facts, read_logs: logs.Fetch | None = None) -> tuple[object, ...]:
+def observe(facts: ClusterState, read_logs: logs.Fetch | None = None) -> tuple[object, ...]:
     """Return the catalogue's facts about the store's servers, if the status's ``facts`` show one failing."""
     cluster, services = facts.cluster, _servers(facts.cluster, facts.hosts.services)
     is_failing = (

@@ -547,7 +547,7 @@ def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory)
     for host in ("h1", "h2"):
         drain_marks.mark(cluster, host, "")
     queues = {"io": replace(QUEUES["io"], consumers=0)}
-    known = facts.Facts(drain_marks.without(cluster), 0, Hosts(()), queues=queues)
+    known = facts.ClusterState(drain_marks.without(cluster), 0, Hosts(()), queues=queues)
     found = status.judge(known).findings
     (command,) = (problem.fix for problem in found if problem.what == "queue io has no consumer")
     assert command == "clusterkit host undrain h2 --cluster test"

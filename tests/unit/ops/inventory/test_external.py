@@ -14,7 +14,7 @@ from rich.console import Console
 from clusterkit.extras.drills.context import loaded_queues, pool_queues
 from clusterkit.ops.config import alerts, cluster_files, network, result_acl, topology
 from clusterkit.ops.health import status
-from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.facts import ClusterState
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.operations.access import external
 from clusterkit.ops.operations.release import commands
@@ -205,7 +205,7 @@ def judged(cluster: Cluster, replicas: dict[str, list[str]], waiting: int = 0) -
     queues["io"] = Queue("io", "quorum", waiting, 0, 0)
     broker = Node("rabbit", running=True, memory_alarm=False, disk_alarm=False, partitioned_from=())
     found = {"brokers": (broker,), "version": "4.0.5", "queues": queues, "declared": declared}
-    return status.judge(Facts(cluster, 0, Hosts(()), workers=workers, **found))  # type: ignore[arg-type]
+    return status.judge(ClusterState(cluster, 0, Hosts(()), workers=workers, **found))  # type: ignore[arg-type]
 
 
 def test_status_counts_replicas_and_a_stopping_one_is_no_problem(inventory: Inventory) -> None:

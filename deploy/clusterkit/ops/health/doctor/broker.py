@@ -14,7 +14,7 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.catalogue import Finding, Severity, brokers, queues
 from clusterkit.runtime.remedies import Manual
-lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.facts import ClusterState
 
 #: Warn when free disk space is below this multiple of RabbitMQ's `disk_free_limit`.
 _DISK_FACTOR: Final = 2
@@ -33,13 +33,13 @@ _ENTRIES_PER_MESSAGE: Final = 3
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
-def replicas_down(facts: Facts) -> Iterator[Finding]:
+def replicas_down(facts: ClusterState) -> Iterator[Finding]:
     """Report replicas that are down or missing on a running broker. Another failure may stop the queue."""
     yield from shared(facts, brokers.queue_replicas_missing, brokers.queue_replicas_down)
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/alarms")
-def broker_near_limit(facts: Facts) -> Iterator[Finding]:
+def broker_near_limit(facts: ClusterState) -> Iterator[Finding]:
     """Report brokers close to their memory or disk limit. At the limit, RabbitMQ blocks all publishers."""
     for node in facts.brokers:
         if not node.running or node.memory_alarm or node.disk_alarm:
@@ -63,7 +63,7 @@ def broker_near_limit(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "docs/howto/alerts.md#clusterkitdiskfills")
-def queue_fills_disk(facts: Facts) -> Iterator[Finding]:
+def queue_fills_disk(facts: ClusterState) -> Iterator[Finding]:
     """Report queues that keep finished tasks on disk, behind a long task or an undeliverable message."""
     on_disk = max((host.queue_logs for host in facts.hosts.checked.values()), default=0)
     kept = on_disk - sum(queue.size + _OVERHEAD * queue.messages for queue in facts.queues.values())
@@ -81,7 +81,7 @@ def queue_fills_disk(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _undeliverable(facts: Facts, queue: str) -> tuple[str, str]:
+def _undeliverable(facts: ClusterState, queue: str) -> tuple[str, str]:
     """Return why ``queue`` cannot forward a message, and the fix. RabbitMQ does not show that message."""
     cluster = facts.cluster
     deleted = queue_problems.unbound_delay_targets(facts.declared["bindings"])
@@ -97,7 +97,7 @@ def _undeliverable(facts: Facts, queue: str) -> tuple[str, str]:
     return f"delayed tasks cannot reach the deleted queue {', '.join(deleted)}", "; ".join(sorted(fixes))
 
 
-def _unacknowledged(facts: Facts, queue: str) -> tuple[str, str]:
+def _unacknowledged(facts: ClusterState, queue: str) -> tuple[str, str]:
     """Return a description of the oldest running task of ``queue``, and the fix."""
     running = [
         (facts.now - task["time_start"], task["name"], task["id"], node)
@@ -116,7 +116,7 @@ def _unacknowledged(facts: Facts, queue: str) -> tuple[str, str]:
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")
-def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
+def queue_nearly_full(facts: ClusterState) -> Iterator[Finding]:
     """Report queues close to their limit, at which producers get errors or failed tasks are dead-lettered."""
     for state, entry in (
         ("full", queues.failed_tasks_full),
@@ -142,7 +142,7 @@ def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "docs/howto/queues.md#pause-a-queue")
-def queue_paused(facts: Facts) -> Iterator[Finding]:
+def queue_paused(facts: ClusterState) -> Iterator[Finding]:
     """Report paused queues. Their tasks do not run, and a queue that fills up refuses its producers."""
     for queue, pause in facts.paused.items():
         yield Finding(
@@ -153,7 +153,7 @@ def queue_paused(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/access-control")
-def foreign_permissions(facts: Facts) -> Iterator[Finding]:
+def foreign_permissions(facts: ClusterState) -> Iterator[Finding]:
     """Report RabbitMQ users (such as `guest`), passwords and permissions that differ from the inventory.
 
     A user of other virtual hosts is reported only if it is an administrator.
@@ -192,21 +192,21 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
-def exposed_server_vulnerable(facts: Facts) -> Iterator[Finding]:
+def exposed_server_vulnerable(facts: ClusterState) -> Iterator[Finding]:
     """Report a RabbitMQ or Valkey with known vulnerabilities that `client_networks` or others can reach."""
     if advisories.exposure(facts.cluster):
         yield from _vulnerable(facts)
 
 
 @rule(Severity.NOTE, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
-def server_vulnerable(facts: Facts) -> Iterator[Finding]:
+def server_vulnerable(facts: ClusterState) -> Iterator[Finding]:
     """Report a RabbitMQ or Valkey with known vulnerabilities that no client network can reach."""
     if not advisories.exposure(facts.cluster):
         yield from _vulnerable(facts)
 
 
 @rule(Severity.NOTE, "docs/howto/brokers.md#run-servers-without-known-vulnerabilities")
-def advisories_outdated(facts: Facts) -> Iterator[Finding]:
+def advisories_outdated(facts: ClusterState) -> Iterator[Finding]:
     """Report that clusterkit's table of security advisories is older than 90 days."""
     days = (datetime.fromtimestamp(facts.now, UTC).date() - date.fromisoformat(advisories.DATE)).days
     if days > advisories.MAX_AGE:
@@ -218,7 +218,7 @@ def advisories_outdated(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/which-erlang")
-def erlang_unsupported(facts: Facts) -> Iterator[Finding]:
+def erlang_unsupported(facts: ClusterState) -> Iterator[Finding]:
     """Report a broker whose Erlang version RabbitMQ does not support."""
     if not (facts.erlang and facts.cluster.own_broker):
         return
@@ -234,7 +234,7 @@ def erlang_unsupported(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _vulnerable(facts: Facts) -> Iterator[Finding]:
+def _vulnerable(facts: ClusterState) -> Iterator[Finding]:
     running = {advisories.RABBITMQ: facts.version, advisories.VALKEY: facts.store.get("valkey_version")}
     own = {advisories.RABBITMQ: facts.cluster.own_broker, advisories.VALKEY: facts.cluster.own_store}
     for package, version in running.items():
@@ -251,7 +251,7 @@ def _short(value: Any) -> str:
     return text if len(text) <= _MAX_LENGTH else f"{text[:_MAX_LENGTH]}..."
 
 
-def _vhost(facts: Facts) -> str:
+def _vhost(facts: ClusterState) -> str:
     return str(facts.expected_access["permissions"][0]["vhost"])
 
 

@@ -29,7 +29,7 @@ def collect(
     preflight: _Preflight,
     drift: Callable[[], Drift | None],
     edited: Callable[[], dict[tuple[str, str], list[str]]] = dict,
-) -> facts.Facts:
+) -> facts.ClusterState:
     """Return the facts that the rules check, with the full inventory: it includes drained worker nodes.
 
     ``preflight`` runs a deployment's preflight checks. ``drift`` returns the manual changes by host, and
@@ -62,7 +62,7 @@ def _checked(preflight: _Preflight) -> Hosts:
         return Hosts((), refused=(str(error).splitlines()[0],))
 
 
-def judge(collected: facts.Facts) -> list[Finding]:
+def judge(collected: facts.ClusterState) -> list[Finding]:
     """Apply all rules to ``collected``. Return the findings, most severe first."""
     return [finding for rule in RULES for finding in rule.check(collected)]
 

@@ -11,7 +11,7 @@ from clusterkit.ops.health.status import observations
 from clusterkit.runtime.monitor.catalogue import Finding, Severity, service_checks, store_capacity, tasks
 from clusterkit.runtime.monitor.catalogue.hosts import service_edited
 from clusterkit.runtime.remedies import Edit, Manual
-lazy from clusterkit.ops.health.facts import Facts
+lazy from clusterkit.ops.health.facts import ClusterState
 lazy from clusterkit.ops.inventory.model import Group
 
 _CHECKS: Final = "docs/howto/existing-servers.md#what-is-checked"
@@ -26,37 +26,37 @@ _STORED_DATA: Final[frozendict[Group, str]] = frozendict(
 
 
 @rule(Severity.DANGER, _CHECKS)
-def unsafe_server(facts: Facts) -> Iterator[Finding]:
+def unsafe_server(facts: ClusterState) -> Iterator[Finding]:
     """Report policies, limits and result store settings that can lose tasks or results."""
     yield from shared(facts, store_capacity.unsafe_server)
 
 
 @rule(Severity.NOTE, _CHECKS)
-def weaker_guarantee(facts: Facts) -> Iterator[Finding]:
+def weaker_guarantee(facts: ClusterState) -> Iterator[Finding]:
     """Report settings of the broker or result store that weaken a guarantee, or that cannot be read."""
     yield from shared(facts, store_capacity.weaker_guarantee)
 
 
 @rule(Severity.DANGER, _STORE_SIZE)
-def store_full(facts: Facts) -> Iterator[Finding]:
+def store_full(facts: ClusterState) -> Iterator[Finding]:
     """Report a result store at its memory limit. Tasks wait until they can store their results."""
     yield from store_capacity.of_full(observations(facts))
 
 
 @rule(Severity.WARNING, _STORE_SIZE)
-def store_nearly_full(facts: Facts) -> Iterator[Finding]:
+def store_nearly_full(facts: ClusterState) -> Iterator[Finding]:
     """Report a result store that is close to its memory limit, or will reach it at the present rate."""
     yield from store_capacity.of_filling(observations(facts))
 
 
 @rule(Severity.DANGER, "docs/promises.md#chords")
-def chord_stuck(facts: Facts) -> Iterator[Finding]:
+def chord_stuck(facts: ClusterState) -> Iterator[Finding]:
     """Report chords whose body or error callbacks are overdue, or that can no longer finish."""
     yield from shared(facts, tasks.chords_overdue, tasks.chords_expired)
 
 
 @rule(Severity.WARNING, "docs/howto/alerts.md#clusterkitstoreconnections")
-def store_connections(facts: Facts) -> Iterator[Finding]:
+def store_connections(facts: ClusterState) -> Iterator[Finding]:
     """Report a result store that is close to its limit of connections. At the limit, it refuses new ones."""
     connections, limit = facts.store.get("connected_clients", 0), facts.store.get("maxclients")
     if limit and connections > NEARLY * limit:
@@ -68,7 +68,7 @@ def store_connections(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "Celery 5.7, celery/beat.py: the scheduler sends unknown tasks by name")
-def schedule_target_missing(facts: Facts) -> Iterator[Finding]:
+def schedule_target_missing(facts: ClusterState) -> Iterator[Finding]:
     """Report schedule entries that name a nonexistent task or queue, and therefore fail on every run."""
     for definition in facts.schedule:
         task, queue = definition["task"], (definition.get("options") or {}).get("queue")
@@ -90,14 +90,14 @@ def schedule_target_missing(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "docs/howto/schedule.md: the scheduler uses its host's clock")
-def schedule_overdue(facts: Facts) -> Iterator[Finding]:
+def schedule_overdue(facts: ClusterState) -> Iterator[Finding]:
     """Report periodic tasks stalled by an inactive scheduler or by a last-run time in the future."""
     for problem in shared(facts, tasks.scheduler_crashed, tasks.scheduler_missing, tasks.last_run_in_future):
         yield Finding("scheduled tasks are not sent", problem.remedy, seen=problem.what)
 
 
 @rule(Severity.WARNING, "docs/howto/backup.md: restoring a cluster requires its passwords and CA")
-def no_backup(facts: Facts) -> Iterator[Finding]:
+def no_backup(facts: ClusterState) -> Iterator[Finding]:
     """Report passwords and certificates that have no backup, or that changed after the last backup."""
     if not facts.cluster.on_hosts or facts.cluster.drills:
         return
@@ -122,7 +122,7 @@ def _date(when: float) -> str:
 
 
 @rule(Severity.WARNING, "clusterkit cluster preflight")
-def preflight_fails(facts: Facts) -> Iterator[Finding]:
+def preflight_fails(facts: ClusterState) -> Iterator[Finding]:
     """Report host problems that would stop the next deployment: clock skew, a full disk, a port in use."""
     preflight = facts.cluster.command("cluster preflight")
     for problem in facts.hosts.refused:
@@ -135,14 +135,14 @@ def preflight_fails(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "docs/howto/operate.md")
-def started_with_edited_file(facts: Facts) -> Iterator[Finding]:
+def started_with_edited_file(facts: ClusterState) -> Iterator[Finding]:
     """Report services that were started with an edited file, even if the file has since been restored."""
     for finding in shared(facts, service_edited):
         yield Finding(finding.what, finding.remedy, seen="the checksum at its start was not the deployed one")
 
 
 @rule(Severity.WARNING, "docs/howto/operate.md#check-for-risks")
-def drift(facts: Facts) -> Iterator[Finding]:
+def drift(facts: ClusterState) -> Iterator[Finding]:
     """Report hosts whose files, packages or firewall changed since the last deployment. Needs `--drift`."""
     up = facts.cluster.command("up")
     if facts.hosts.drift is None:
@@ -169,7 +169,7 @@ def drift(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "docs/howto/hosts.md#patch-and-reboot-hosts")
-def restart_pending(facts: Facts) -> Iterator[Finding]:
+def restart_pending(facts: ClusterState) -> Iterator[Finding]:
     """Report hosts that need a reboot, or whose services still use a replaced program or library."""
     for host, checked in facts.hosts.checked.items():
         if checked.restart_reasons:
@@ -183,21 +183,21 @@ def restart_pending(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "docs/howto/alerts.md")
-def no_receiver(facts: Facts) -> Iterator[Finding]:
+def no_receiver(facts: ClusterState) -> Iterator[Finding]:
     """Report a cluster on hosts that sends no alerts. Ignore this if your own Prometheus sends them."""
     if nobody := monitoring.tells_nobody(facts.cluster):
         yield Finding(nobody, Edit(monitoring.ADD_RECEIVER, "alerts"), seen="no receiver under `alerts`")
 
 
 @rule(Severity.NOTE, "docs/reference/pages.md#what-is-kept")
-def history_too_small(facts: Facts) -> Iterator[Finding]:
+def history_too_small(facts: ClusterState) -> Iterator[Finding]:
     """Report a running monitor whose task history holds less than `history_days`, or will within a day."""
     for remark in shared(facts, service_checks.history_too_small):
         yield Finding("the task history is too small for history_days", remark.remedy, seen=remark.what)
 
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
-def not_replicated(facts: Facts) -> Iterator[Finding]:
+def not_replicated(facts: ClusterState) -> Iterator[Finding]:
     """Report a broker or result store that runs on only one host, in a cluster of three or more hosts."""
     if len(facts.cluster.hosts) < _REPLICAS:
         return
@@ -214,7 +214,7 @@ def not_replicated(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "https://docs.kernel.org/admin-guide/mm/concepts.html#oom-killer")
-def workers_may_starve_servers(facts: Facts) -> Iterator[Finding]:
+def workers_may_starve_servers(facts: ClusterState) -> Iterator[Finding]:
     """Report worker nodes that have no memory limit and share a host with a broker or the result store.
 
     When the host runs out of memory, the kernel kills the largest process, which may be the broker or store.

@@ -6,10 +6,9 @@ The status does not evaluate them. A risk that is also a problem takes its condi
 from typing import Final
 lazy from collections.abc import Callable, Iterable
 
-from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.facts import ClusterState
 from clusterkit.ops.health.status import observations
-from clusterkit.runtime.monitor import catalogue
-from clusterkit.runtime.monitor.catalogue.model import Area, Entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Facts
 lazy from clusterkit.runtime.monitor.catalogue import Finding, Severity
 
 #: Fraction of a limit above which a rule warns, while there is still time to act.
@@ -24,24 +23,24 @@ class Rule(Entry):
         """The name that the doctor prints."""
         return self.id
 
-    def check(self, facts: Facts) -> list[Finding]:
+    def check(self, facts: ClusterState) -> list[Finding]:
         """Return this rule's findings."""
-        return self.find(catalogue.Facts(facts))
+        return self.find(Facts(facts))
 
 
 #: All rules, in the order of their definition.
 RULES: Final[list[Rule]] = []
 
 
-def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterable[Finding]]], Rule]:
+def rule(severity: Severity, source: str) -> Callable[[Callable[[ClusterState], Iterable[Finding]]], Rule]:
     """Return a decorator that adds a function to `RULES`, with its first docstring line as the summary.
 
     ``source`` cites the documentation or the test result that justifies the rule.
     """
 
-    def decorate(check: Callable[[Facts], Iterable[Finding]]) -> Rule:
-        def condition(facts: catalogue.Facts) -> Iterable[Finding]:
-            return check(facts[Facts])
+    def decorate(check: Callable[[ClusterState], Iterable[Finding]]) -> Rule:
+        def condition(facts: Facts) -> Iterable[Finding]:
+            return check(facts[ClusterState])
 
         name, summary = check.__name__.replace("_", "-"), (check.__doc__ or "").partition("\n")[0]
         RULES.append(Rule(name, Area.HOSTS, summary, condition, severity, source=source))
@@ -50,7 +49,7 @@ def rule(severity: Severity, source: str) -> Callable[[Callable[[Facts], Iterabl
     return decorate
 
 
-def shared(facts: Facts, *entries: Entry) -> list[Finding]:
+def shared(facts: ClusterState, *entries: Entry) -> list[Finding]:
     """Return what the status's ``entries`` find."""
     observed = observations(facts)
     return [finding for entry in entries for finding in entry.find(observed)]

@@ -18,7 +18,7 @@ from clusterkit.runtime.monitor.catalogue import Finding, Severity
 from clusterkit.runtime.monitor.catalogue.store_capacity import is_full
 from clusterkit.runtime.monitor.catalogue.workers import stop_stray
 from clusterkit.runtime.remedies import Edit, Manual
-lazy from clusterkit.ops.health.facts import Facts, Worker
+lazy from clusterkit.ops.health.facts import ClusterState, Worker
 
 #: A node's prefetched tasks count as blocked once all its running tasks are this many seconds old.
 _LONG: Final = 10
@@ -32,7 +32,7 @@ _TASK: Final = re.compile(r"(\S+)(?: \[(.*)\])?")
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout")
-def time_limit_too_long(facts: Facts) -> Iterator[Finding]:
+def time_limit_too_long(facts: ClusterState) -> Iterator[Finding]:
     """Report tasks whose time limit exceeds RabbitMQ's consumer timeout. They may be redelivered mid-run."""
     for task, limit in _attributes(facts, "time_limit").items():
         queue = facts.queue_of(task)
@@ -52,7 +52,7 @@ def time_limit_too_long(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _attributes(facts: Facts, name: str) -> dict[str, str]:
+def _attributes(facts: ClusterState, name: str) -> dict[str, str]:
     """Map task names to their value of the task option ``name``, omitting tasks that do not set it."""
     found = {}
     for tasks in facts.workers.get("registered", {}).values():
@@ -64,13 +64,13 @@ def _attributes(facts: Facts, name: str) -> dict[str, str]:
     return found
 
 
-def _consumer_timeout(facts: Facts, queue: str) -> float:
+def _consumer_timeout(facts: ClusterState, queue: str) -> float:
     for_each_queue = "consumer-timeout" in capabilities.of(facts.version).policy_keys
     return topology.consumer_timeout_ms(facts.cluster, queue if for_each_queue else "") / 1000
 
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/workers.html#stopping-the-worker")
-def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
+def stop_timeout_too_short(facts: ClusterState) -> Iterator[Finding]:
     """Report tasks that run longer than `stop_timeout`. Deploying a release would interrupt them."""
     if is_full(observations(facts)):  # the tasks only wait for the store
         return
@@ -93,7 +93,7 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _apply(facts: Facts, worker: Worker) -> str:
+def _apply(facts: ClusterState, worker: Worker) -> str:
     """Return the command that gives ``worker`` the inventory's settings."""
     up = facts.cluster.command("up")
     if worker.wanted and worker.wanted.external:
@@ -101,14 +101,14 @@ def _apply(facts: Facts, worker: Worker) -> str:
     return up
 
 
-def _longest(facts: Facts, worker: Worker) -> tuple[str, float]:
+def _longest(facts: ClusterState, worker: Worker) -> tuple[str, float]:
     ages = [(facts.now - task["time_start"], task["name"]) for task in worker.active if task["time_start"]]
     seconds, task = max(ages, default=(0.0, ""))
     return task, seconds
 
 
 @rule(Severity.WARNING, "docs/promises.md: a task that exceeds its hard time limit fails")
-def time_limit_near(facts: Facts) -> Iterator[Finding]:
+def time_limit_near(facts: ClusterState) -> Iterator[Finding]:
     """Report running tasks close to their time limit. At the limit, a task is killed and fails."""
     own = _attributes(facts, "time_limit")
     for worker in facts.nodes:
@@ -129,7 +129,7 @@ def time_limit_near(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "tested with Celery 5.7: threads and eventlet do not enforce time limits")
-def time_limit_not_enforced(facts: Facts) -> Iterator[Finding]:
+def time_limit_not_enforced(facts: ClusterState) -> Iterator[Finding]:
     """Report tasks running past their time limit because the threads or eventlet pool cannot kill them."""
     for worker in facts.nodes:
         task, seconds = _longest(facts, worker)
@@ -148,7 +148,7 @@ def time_limit_not_enforced(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/optimizing.html#prefetch-limits")
-def waits_behind_long_tasks(facts: Facts) -> Iterator[Finding]:
+def waits_behind_long_tasks(facts: ClusterState) -> Iterator[Finding]:
     """Report prefetched tasks that wait behind long tasks while another worker node could run them."""
     idle = [node for node in facts.nodes if len(node.active) < node.slots and not node.waiting]
     for worker in facts.nodes:
@@ -172,7 +172,7 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.DANGER, "tested with Celery 5.7: a node keeps consuming as long as its password is valid")
-def unknown_node(facts: Facts) -> Iterator[Finding]:
+def unknown_node(facts: ClusterState) -> Iterator[Finding]:
     """Report worker nodes that consume tasks but are not in the inventory. They may run outdated code."""
     for worker in facts.nodes:
         if worker.wanted:
@@ -185,7 +185,7 @@ def unknown_node(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "docs/howto/operate.md#check-for-risks")
-def node_not_checked(facts: Facts) -> Iterator[Finding]:
+def node_not_checked(facts: ClusterState) -> Iterator[Finding]:
     """Report worker nodes that did not answer. The other rules cannot see their tasks and settings."""
     workers = facts.workers
     answered = set(workers.get("stats", ())).intersection(
@@ -204,7 +204,7 @@ def node_not_checked(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.WARNING, "tested with Celery 5.7: a node keeps the settings that it was started with")
-def settings_not_applied(facts: Facts) -> Iterator[Finding]:
+def settings_not_applied(facts: ClusterState) -> Iterator[Finding]:
     """Report worker nodes whose settings differ from the inventory because a change was not deployed."""
     for worker in facts.nodes:
         differ = [
@@ -240,7 +240,7 @@ def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, 
 
 
 @rule(Severity.WARNING, "docs/troubleshooting.md: `pool process ... is replaced after 1 tasks`")
-def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
+def child_memory_too_low(facts: ClusterState) -> Iterator[Finding]:
     """Report a `max_memory_per_child` so low that pool processes are replaced after only a few tasks."""
     for worker in facts.nodes:
         done = sum(worker.stats["total"].values())
@@ -259,7 +259,7 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
 
 
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
-def priority_without_effect(facts: Facts) -> Iterator[Finding]:
+def priority_without_effect(facts: ClusterState) -> Iterator[Finding]:
     """Report tasks that set a priority which the cluster's RabbitMQ version ignores."""
     urgent = sorted(_attributes(facts, "priority"))
     if urgent and not capabilities.of(facts.version).priorities:

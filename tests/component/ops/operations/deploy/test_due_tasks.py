@@ -54,7 +54,7 @@ def wait_for_finding(live: LiveCluster, text: str) -> None:
         broker = live.administrator()
         queues = broker.queues()
         state = facts._recheck(broker, queues) | {"version": broker.version(), "declared": broker.declared()}
-        snapshot = facts.Facts(live.model, 0, Hosts(()), queues=queues, **state)
+        snapshot = facts.ClusterState(live.model, 0, Hosts(()), queues=queues, **state)
         return any(text in finding.what for finding in flatten(status.judge(snapshot).findings))
 
     eventually(is_reported, what=f"the status says: {text}", every=1)

@@ -18,7 +18,7 @@ from rich.console import Console
 from clusterkit.ops.cli.options import load
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health.doctor import doctor
-from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.facts import ClusterState
 from clusterkit.ops.operations.deploy import prepare
 
 RECORDED = ("now", "version", "workers", "schedule", "tasks", "backed_up", "secrets_changed")
@@ -31,7 +31,7 @@ KEPT = {
 }
 
 
-def shortened(found: Facts) -> dict[str, Any]:
+def shortened(found: ClusterState) -> dict[str, Any]:
     """Return the facts as JSON-compatible values, without the inventory and unused values."""
     answers = {name: getattr(found, name) for name in RECORDED}
     answers |= {"brokers": [asdict(node) for node in found.brokers], "refused": found.hosts.refused}

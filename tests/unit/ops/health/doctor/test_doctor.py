@@ -18,7 +18,7 @@ from clusterkit.ops.config import advisories
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health.doctor import broker, doctor, retention, workers
 from clusterkit.ops.health.doctor.doctor import RULES, judge
-from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.facts import ClusterState
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.broker import of_policies
 from clusterkit.ops.operations.deploy import baseline
@@ -111,7 +111,7 @@ TESTED_SEPARATELY = {
 }
 
 
-def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings: Any) -> Facts:
+def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings: Any) -> ClusterState:
     """Return the recorded facts ``name``, combined with an inventory that has these settings."""
     inventory.hosts(hosts)
     inventory.write(SETTINGS.format(**{**DEPLOYED, **settings}))
@@ -121,16 +121,16 @@ def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings:
     answers["queues"] = {queue["name"]: Queue(**queue) for queue in answers["queues"]}
     if name == "healthy":  # the recorded version is outdated by now
         answers["version"] = "4.0.21"
-    return Facts(inventory.load(), **answers)
+    return ClusterState(inventory.load(), **answers)
 
 
 @pytest.fixture
-def healthy(inventory: Inventory) -> Facts:
+def healthy(inventory: Inventory) -> ClusterState:
     return recorded("healthy", inventory)
 
 
 @pytest.fixture
-def ill(inventory: Inventory) -> Facts:
+def ill(inventory: Inventory) -> ClusterState:
     overdue = Schedule(is_active=False, overdue=("poll",), overdue_minutes=60)
     facts = recorded("ill", inventory, **CHANGED)
     short = {"name": "short", "pattern": "^io$", "apply-to": "queues", "priority": 0}
@@ -140,21 +140,21 @@ def ill(inventory: Inventory) -> Facts:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
-def test_rule_passes_on_a_healthy_cluster(rule: Rule, healthy: Facts) -> None:
+def test_rule_passes_on_a_healthy_cluster(rule: Rule, healthy: ClusterState) -> None:
     assert list(rule.check(healthy)) == []
 
 
 @pytest.mark.parametrize(
     "rule", [rule for rule in RULES if rule.name not in TESTED_SEPARATELY], ids=lambda rule: rule.name
 )
-def test_rule_detects_its_fault(rule: Rule, ill: Facts) -> None:
+def test_rule_detects_its_fault(rule: Rule, ill: ClusterState) -> None:
     what, seen = FOUND[rule.name]
     (found,) = (symptom for symptom in rule.check(ill) if what in symptom.what)
     assert seen in found.seen
     assert found.fix
 
 
-def test_a_full_store_comes_first_and_is_not_blamed_on_the_stop_timeout(ill: Facts) -> None:
+def test_a_full_store_comes_first_and_is_not_blamed_on_the_stop_timeout(ill: ClusterState) -> None:
     full = replace(ill, store=ill.store | {"used_memory": int(ill.store["maxmemory"])})
     reporting = [rule.name for rule in RULES if list(rule.check(full))]
     assert reporting.index("store-full") < reporting.index("time-limit-near")
@@ -180,7 +180,9 @@ def test_a_vulnerable_server_is_a_warning_if_clients_can_reach_it(
 
 
 @pytest.mark.parametrize(("days", "expected"), [(90, []), (91, [("advisories-outdated", "note")])])
-def test_notes_advisories_that_are_older_than_90_days(healthy: Facts, days: int, expected: list[Any]) -> None:
+def test_notes_advisories_that_are_older_than_90_days(
+    healthy: ClusterState, days: int, expected: list[Any]
+) -> None:
     now = datetime.fromisoformat(f"{advisories.DATE}T12:00Z") + timedelta(days)
     assert [
         (finding.rule, finding.severity) for finding in judge(replace(healthy, now=now.timestamp()))
@@ -196,12 +198,14 @@ def test_notes_advisories_that_are_older_than_90_days(healthy: Facts, days: int,
         ("4.4.1", "29.1", False),
     ],
 )
-def test_notes_an_unsupported_erlang(healthy: Facts, version: str, erlang: str, *, noted: bool) -> None:
+def test_notes_an_unsupported_erlang(
+    healthy: ClusterState, version: str, erlang: str, *, noted: bool
+) -> None:
     findings = judge(replace(healthy, version=version, erlang=erlang))
     assert any(finding.rule == "erlang-unsupported" for finding in findings) is noted
 
 
-def test_notes_a_paused_queue(healthy: Facts) -> None:
+def test_notes_a_paused_queue(healthy: ClusterState) -> None:
     pause = Pause("io", "ann", "2026-12-29T15:00:00+00:00", "why")
     (found,) = (
         finding for finding in judge(replace(healthy, paused={"io": pause})) if finding.rule == "queue-paused"
@@ -216,7 +220,7 @@ def test_notes_a_paused_queue(healthy: Facts) -> None:
     ids=["broker", "result store", "replicas"],
 )
 def test_gives_no_verdict_if_a_server_did_not_answer(
-    healthy: Facts, monkeypatch: pytest.MonkeyPatch, missing: dict[str, Any]
+    healthy: ClusterState, monkeypatch: pytest.MonkeyPatch, missing: dict[str, Any]
 ) -> None:
     monkeypatch.setattr("clusterkit.ops.health.facts.query", lambda *_, **__: replace(healthy, **missing))
     with pytest.raises(ClusterUnreachableError, match="timed out"):
@@ -224,7 +228,7 @@ def test_gives_no_verdict_if_a_server_did_not_answer(
 
 
 @pytest.mark.parametrize("query", ["stats", "active_queues", "active", "reserved", "registered"])
-def test_notes_a_node_that_missed_a_query(healthy: Facts, query: str) -> None:
+def test_notes_a_node_that_missed_a_query(healthy: ClusterState, query: str) -> None:
     replies: Any = healthy.workers
     del replies[query]["io@localhost"]
     assert [(finding.rule, finding.seen) for finding in judge(healthy)] == [
@@ -232,7 +236,7 @@ def test_notes_a_node_that_missed_a_query(healthy: Facts, query: str) -> None:
     ]
 
 
-def test_expects_no_reply_from_a_drained_host(healthy: Facts) -> None:
+def test_expects_no_reply_from_a_drained_host(healthy: ClusterState) -> None:
     silent = replace(healthy, workers={})
     assert len(list(workers.node_not_checked.check(silent))) == 1
     healthy.cluster.state_dir.mkdir(parents=True, exist_ok=True)
@@ -240,11 +244,11 @@ def test_expects_no_reply_from_a_drained_host(healthy: Facts) -> None:
     assert list(workers.node_not_checked.check(silent)) == []
 
 
-def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
+def test_a_broker_without_statistics_is_skipped(healthy: ClusterState) -> None:
     assert judge(replace(healthy, brokers=(Node.from_api({"name": "rabbit@h1", "running": True}),))) == []
 
 
-def test_drift_reports_changed_hosts_and_a_missing_baseline(healthy: Facts) -> None:
+def test_drift_reports_changed_hosts_and_a_missing_baseline(healthy: ClusterState) -> None:
     (found,) = retention.drift.check(
         replace(healthy, hosts=Hosts((), drift={"h1": [], "h2": ["firewall (changed)"]}))
     )
@@ -264,13 +268,13 @@ def test_a_host_that_does_not_answer_may_have_drifted(
     assert found.what == "localhost cannot be compared with its deployed state"
 
 
-def test_reports_a_service_that_was_started_with_an_edited_file(healthy: Facts) -> None:
+def test_reports_a_service_that_was_started_with_an_edited_file(healthy: ClusterState) -> None:
     (found,) = judge(replace(healthy, hosts=Hosts((), edited={("h1", "rabbitmq"): ["/a/rabbitmq.conf"]})))
     assert found.what == "service rabbitmq on h1 was started with an edited /a/rabbitmq.conf"
     assert found.severity == "warning"
 
 
-def test_findings_are_unique_and_sorted_by_severity(ill: Facts) -> None:
+def test_findings_are_unique_and_sorted_by_severity(ill: ClusterState) -> None:
     found = judge(ill)
     severities = [finding.severity for finding in found]
     assert severities == sorted(severities, key=list(Severity).index)
@@ -278,7 +282,7 @@ def test_findings_are_unique_and_sorted_by_severity(ill: Facts) -> None:
     assert len({(finding.what, finding.seen) for finding in found}) == len(found)
 
 
-def test_fix_for_operator_policy_is_a_rabbitmqctl_command(ill: Facts) -> None:
+def test_fix_for_operator_policy_is_a_rabbitmqctl_command(ill: ClusterState) -> None:
     (found,) = (finding for finding in judge(ill) if "operator policy" in finding.what)
     assert found.fix.endswith("/bin/rabbitmqctl clear_operator_policy -p / short")
 
@@ -355,7 +359,7 @@ def test_reports_the_hosts_with_a_pending_restart(inventory: Inventory) -> None:
 
 @pytest.mark.parametrize(("connections", "expected"), [(800, []), (801, ["801 of 1,000"])])
 def test_reports_a_store_near_its_limit_of_connections(
-    healthy: Facts, connections: int, expected: list[str]
+    healthy: ClusterState, connections: int, expected: list[str]
 ) -> None:
     facts = replace(healthy, store={"connected_clients": connections, "maxclients": 1_000})
     assert [finding.seen for finding in retention.store_connections.check(facts)] == expected
@@ -365,7 +369,7 @@ def test_reports_a_store_near_its_limit_of_connections(
     ("finished", "waiting", "reported"), [(995, 0, True), (100, 0, False), (100, 900, False)]
 )
 def test_reports_large_finished_tasks_behind_a_long_task(
-    healthy: Facts, finished: int, waiting: int, *, reported: bool
+    healthy: ClusterState, finished: int, waiting: int, *, reported: bool
 ) -> None:
     """The sizes are in MB. 4,000 finished tasks leave far fewer log entries than the rule's limit."""
     queue = replace(healthy.queues["cpu"], ready=0, unacknowledged=1, size=waiting * 10**6)
@@ -379,7 +383,7 @@ def test_reports_large_finished_tasks_behind_a_long_task(
 
 @pytest.mark.parametrize(("ready", "size", "key"), [(8, 80, "failed_max_length"), (2, 900, "failed_max_mib")])
 def test_warns_before_the_queue_of_failed_tasks_is_full(
-    healthy: Facts, ready: int, size: int, key: str
+    healthy: ClusterState, ready: int, size: int, key: str
 ) -> None:
     policy = {"max-length": 10, "max-length-bytes": 1_000}
     queue = Queue("celery.failed", "quorum", ready, 0, 0, settings=policy, size=size)
