@@ -17,12 +17,12 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_backends import backend_of
 from ansible.module_utils.clusterkit_logs import with_lines
 from ansible.module_utils.clusterkit_service_options import CONTROL
 from ansible.module_utils.clusterkit_services import (
     ServiceFailedError,
     ServiceManagerError,
-    backend_of,
     discard,
     wait_until,
 )

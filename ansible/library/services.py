@@ -28,13 +28,13 @@ from contextlib import closing
 from urllib.parse import urlsplit
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_backends import backend_of
 from ansible.module_utils.clusterkit_files import DIRECTORIES, FILES, FileSetError
 from ansible.module_utils.clusterkit_service_options import SERVICES
 from ansible.module_utils.clusterkit_service_plan import Run
 from ansible.module_utils.clusterkit_services import (
     ServiceFailedError,
     ServiceManagerError,
-    backend_of,
     wait_until,
 )
 

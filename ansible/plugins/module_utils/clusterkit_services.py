@@ -11,7 +11,6 @@ from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, base
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from ansible.module_utils.basic import AnsibleModule
     from ansible.module_utils.clusterkit_files import FileSet
 
 # Priority of a service that is not installed.
@@ -201,17 +200,3 @@ def discard(backend: Backend, names: Iterable[str], timeout: float, leaving: Ite
     wait_until(lambda: not left(), _DISCARD_GRACE)
     backend.forget(names - left())
     return stopped
-
-
-def backend_of(module: AnsibleModule) -> Backend:
-    """Return the systemd or supervisord back end, according to the module's `backend` option."""
-    # Import lazily: the host compiles every imported module on each call.
-    if module.params["backend"] == "systemd":
-        from ansible.module_utils.clusterkit_systemd import Systemd  # noqa: PLC0415
-
-        backend: Backend = Systemd(module)
-    else:
-        from ansible.module_utils.clusterkit_supervisor import Supervisor  # noqa: PLC0415
-
-        backend = Supervisor(module)
-    return backend

@@ -6,8 +6,7 @@ import shutil
 import sys
 import tempfile
 import zipfile
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path, PurePosixPath
 lazy from collections.abc import Callable, Sequence
@@ -15,52 +14,13 @@ lazy from collections.abc import Callable, Sequence
 from packaging.requirements import Requirement
 
 from clusterkit.ops.build import dependencies, package_folder, plain_folder, project, repository, requirements
+from clusterkit.ops.build.app_inputs import App
 from clusterkit.ops.build.private_files import Selection
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.core.config.app_setup import IGNORED_REQUIREMENTS
-lazy from clusterkit.ops.build.requirements import Line
 lazy from clusterkit.ops.inventory.model import AppSource
-
-
-@dataclass(frozen=True)
-class App:
-    """An app's wheel and the inputs for resolving its dependencies."""
-
-    wheel: Path
-    extras: str = ""
-    """The requested extras, in pip's syntax: ``[worker,reports]``."""
-    folder: Path | None = None
-    """The project folder, if the wheel was built from one."""
-    requirements: tuple[Path, ...] = ()
-    """Requirements files or a ``pyproject.toml`` with further dependencies, for uv to read."""
-    lock: Path | None = None
-    """The project's own lock file. See `dependencies.files`."""
-    remarks: tuple[str, ...] = ()
-    packages: tuple[str, ...] = ()
-    """The requirements that `app_source` lists."""
-    groups: tuple[str, ...] = ()
-    """The dependency groups to install."""
-    selection: Selection = field(default_factory=Selection)
-    """Decides which files are private, also in sibling projects."""
-
-    @cached_property
-    def lines(self) -> dict[Path, list[Line]]:
-        """The lines of each of the `requirements`, with those of the files that it includes."""
-        return {file: requirements.read(file) for file in self.requirements}
-
-    @property
-    def lines_digest(self) -> str:
-        """A digest of the files that have the `lines`."""
-        return requirements.digest(line for lines in self.lines.values() for line in lines)
-
-    @property
-    def dependency_files(self) -> list[Path]:
-        """The files besides the wheel that list or pin the app's dependencies."""
-        names = ("pyproject.toml", "Pipfile") if self.groups or self.lock else ()
-        paths = [*self.requirements, self.lock, *(self.folder / name for name in names if self.folder)]
-        return [path for path in dict.fromkeys(paths) if path and path.exists()]
 
 
 def make(  # noqa: PLR0913
@@ -94,7 +54,7 @@ def make(  # noqa: PLR0913
     if source.kind == "git":
         folder = repository.fetch(source.location, target / "source")
     files = dependencies.files(folder, named, has_groups=bool(groups), optional=bool(source.requirements))
-    lock = next((path for path in files if path.name in dependencies.LOCKS), None)
+    lock = next((path for path in files if path.name in requirements.LOCKS), None)
     lists = tuple(path for path in files if path != lock)
     is_package, tools = plain_folder.is_package(folder), plain_folder.pyproject(folder).get("tool", {})
     if (lock and lock.name == "uv.lock") or (is_package and "uv" in tools and not lock):

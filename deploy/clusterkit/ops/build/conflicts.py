@@ -11,7 +11,7 @@ from packaging.utils import canonicalize_name
 from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError
 from clusterkit.ops.build.wheels import Target, name_of
 from clusterkit.ops.common.errors import ReleaseError
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 
 _MAX_CONFLICTS: Final = 10
 #: The number of lines to show from each end of a long explanation.

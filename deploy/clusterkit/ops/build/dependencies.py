@@ -23,16 +23,13 @@ from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import conda, interpreter, plain_folder, wheels
 from clusterkit.ops.build.plain_folder import pyproject
+from clusterkit.ops.build.requirements import LOCKS
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime.util.suggest import did_you_mean
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 
-#: Lock file -> its tool. All but uv are installed on first use, from ``requirements/TOOL.txt``.
-LOCKS: Final = frozendict(
-    {"uv.lock": "uv", "poetry.lock": "poetry", "pdm.lock": "pdm", "Pipfile.lock": "pipenv"}
-)
 _NO_CATEGORIES: Final = {"build-system", "packages", "pipenv", "requires", "scripts", "source"}
 #: Prints a Poetry constraint, such as ^3.12, as Poetry writes it into a wheel's Requires-Python.
 _POETRY_PYTHON: Final = (

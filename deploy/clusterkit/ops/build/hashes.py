@@ -16,7 +16,7 @@ from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import requirements, wheels
 from clusterkit.ops.common.errors import ReleaseError
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 lazy from clusterkit.ops.build.requirements import Line
 lazy from clusterkit.ops.build.wheels import IndexFile, Target
 

@@ -26,7 +26,7 @@ from clusterkit.ops.build.wheels import Target
 from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import PYTHONS
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 lazy from clusterkit.ops.inventory.model import Cluster
 
 

@@ -44,7 +44,7 @@ from clusterkit.ops.inventory import project_root
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import layer, shared
 from clusterkit.ops.state.sharing.archives import IDENTITY, KEEP_DEPLOYED
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 lazy from clusterkit.ops.inventory.model import AppSource, Cluster
 
 __all__ = ["Release", "Target", "build", "existing", "own_target"]

@@ -14,10 +14,13 @@ lazy from collections.abc import Iterable, Sequence
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from clusterkit.ops.build.dependencies import LOCKS
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 
+#: Lock file -> its tool. All but uv are installed on first use, from ``requirements/TOOL.txt``.
+LOCKS: Final = frozendict(
+    {"uv.lock": "uv", "poetry.lock": "poetry", "pdm.lock": "pdm", "Pipfile.lock": "pipenv"}
+)
 #: A path or URL with its optional parts: ``shop[art] @ file:///src/shop[art]#egg=shop ; os_name == "posix"``.
 _LOCATION: Final = re.compile(r"(?:[\w.-]+\s*(?:\[.*?\])?\s*@\s*)?(?:file:(?://)?)?([^\[#?;]*)")
 #: Outside comments, a file needs one of these to include another file.

@@ -26,7 +26,7 @@ from clusterkit.ops.build.tools import ToolError, cause_of, run
 from clusterkit.ops.build.wheels import GLIBC, Target, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import PYTHONS
-lazy from clusterkit.ops.build.app_wheel import App
+lazy from clusterkit.ops.build.app_inputs import App
 
 #: Celery series -> the libraries that it was released with. Celery's own limits admit later series too.
 _RELEASED_WITH: Final = frozendict(

@@ -16,7 +16,7 @@ lazy from collections.abc import Callable, Iterable, Mapping
 from packaging.utils import canonicalize_name
 
 from clusterkit.ops.build import dependencies, helpers, inherited, plain_folder, project
-from clusterkit.ops.build.app_wheel import App, build
+from clusterkit.ops.build.app_wheel import build
 from clusterkit.ops.build.packages import CompileError, Fetcher
 from clusterkit.ops.build.resolver import Additions, Resolver, pins
 from clusterkit.ops.build.wheels import Target, content_digest, metadata, name_of, version_of
@@ -24,6 +24,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.state.sharing import layer
 from clusterkit.ops.state.sharing.archives import APP, IDENTITY
 from clusterkit.runtime.core.config.app_setup import SETTINGS_FILE, SETTINGS_PACKAGE
+lazy from clusterkit.ops.build.app_inputs import App
 
 #: uv's notation for a local project: ``-e ../shared``, ``shared @ file:///home/me/shared``.
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")

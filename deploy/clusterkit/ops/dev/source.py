@@ -11,7 +11,7 @@ lazy from collections.abc import Generator, Iterable
 
 lazy import watchfiles
 
-from clusterkit.ops.build import dependencies, plain_folder, project, python_version
+from clusterkit.ops.build import plain_folder, project, python_version, requirements
 from clusterkit.ops.inventory.model import Cluster, app_source
 from clusterkit.runtime.errors import BadInputError
 
@@ -20,7 +20,7 @@ _IGNORED: Final = re.compile(
     r"\..*|#.*#|.*~|4913|sed\w{6}|.*___jb_\w+___|.*\.(sw[a-p]|tmp|bak|orig|log|pid|(sqlite3?|db)(-\w+)?)"
 )
 _DEPENDENCY_FILES: Final = (
-    *("pyproject.toml", "setup.py", "setup.cfg", "Pipfile", *dependencies.LOCKS),
+    *("pyproject.toml", "setup.py", "setup.cfg", "Pipfile", *requirements.LOCKS),
     *("requirements*.txt", "requirements/*.txt"),
 )
 #: Milliseconds between yields of `changes`, and the maximum time to debounce file events.

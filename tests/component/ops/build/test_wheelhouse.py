@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.build import inherited, plain_folder, wheelhouse
-from clusterkit.ops.build.app_wheel import App
+from clusterkit.ops.build.app_inputs import App
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import own_target
 from clusterkit.ops.common.errors import ReleaseError

@@ -12,7 +12,7 @@ import redis
 from celery import Celery
 
 from clusterkit.ops.build import app_wheel, repository
-from clusterkit.ops.build.app_wheel import App
+from clusterkit.ops.build.app_inputs import App
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model import app_source
 from clusterkit.runtime.core.config import app_setup

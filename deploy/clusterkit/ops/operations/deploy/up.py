@@ -23,7 +23,7 @@ from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.operations.deploy import baseline, existing_servers, liveness, membership, prepare
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.operations.deploy.options import Deployed, Options
-from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.release import activation, rollout
 from clusterkit.ops.operations.release.order import Order, order_of
 from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
 from clusterkit.ops.remote import playbook, session
@@ -404,7 +404,7 @@ class Deployment:
         new = targets.recorded(record.entries, self.target, entry, is_restored=self._is_restored)
         if self.has_servers:
             step.plays["footprint"] = sorted({host for hosts in step.plays.values() for host in hosts})
-        step.activate(self._order(is_new=new is not None), new)
+        activation.activate(step, self._order(is_new=new is not None), new)
         configurations.save(cluster, record, entry.name, configuration)
         self._clone.record()
         _tidy_up(cluster, has_servers=self.has_servers)

@@ -5,7 +5,7 @@ Advice names each release by its ID, because a bare `rollback` means another rel
 
 import shlex
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final  # noqa: TID251
+from typing import TYPE_CHECKING  # noqa: TID251
 lazy from collections.abc import Sequence
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
@@ -13,6 +13,7 @@ from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.operations.release.order import Order, hosts_of, named
+from clusterkit.ops.operations.release.rollout import OVERRIDE, Rollout, Tasks
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.lock import add_to_audit
@@ -25,10 +26,7 @@ lazy from clusterkit.ops.remote.playbook import PlaybookError, PlaybookInterrupt
 
 if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.operations.release.canary import Watch
-    from clusterkit.ops.operations.release.rollout import Rollout, Tasks
     from clusterkit.ops.state.records.release_entry import ReleaseEntry
-
-OVERRIDE: Final = "if you know that the defect is fixed, pass --allow-stopped"
 
 
 @dataclass(frozen=True)

@@ -20,18 +20,14 @@ lazy from celery import Celery
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import advisories, app_report, app_settings
 from clusterkit.ops.health import checks
-from clusterkit.ops.operations.deploy import extra_vars, membership
+from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.operations.release.compatibility import Interface
-from clusterkit.ops.operations.release.order import Order, are_many, hosts_of
-from clusterkit.ops.operations.release.recovery import OVERRIDE, Recovery
+from clusterkit.ops.operations.release.order import are_many, hosts_of
 from clusterkit.ops.remote import handover_server, playbook, session
-from clusterkit.ops.remote.handover_server import Checks
-from clusterkit.ops.state.lock import add_to_audit
-from clusterkit.ops.state.records import logins, releases
-from clusterkit.ops.state.sharing import snapshot
+from clusterkit.ops.state.records import releases
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.release.checks import review
@@ -39,6 +35,7 @@ lazy from clusterkit.ops.health import problems, status
 lazy from clusterkit.ops.health.models import NodeStatus
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.queues import dead_letters
+lazy from clusterkit.ops.remote.handover_server import Checks
 lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 lazy from clusterkit.runtime.contract.manifest import Manifest, Signatures
 
@@ -56,11 +53,14 @@ type Tasks = dict[str, str | None]
 
 #: The roles that a rollout applies. The others make up the servers.
 APP_ROLES: Final = ("release", "worker", "scheduler", "flower")
+OVERRIDE: Final = "if you know that the defect is fixed, pass --allow-stopped"
 
 
 @dataclass
 class Rollout:
-    """The steps that put a release on the hosts: `install`, `check`, then `activate`. Hold the cluster lock.
+    """The steps that put a release on the hosts: `install`, `check`, then `activation.activate`.
+
+    The caller holds the cluster lock.
 
     Attributes:
         how: The command that deploys the release.
@@ -73,6 +73,7 @@ class Rollout:
         failures: As in `RolloutResult`, after `accounting`.
         switched: The worker hosts that have the release.
         unadopted: The cluster before `adopt` changed it, if it did.
+        stops: The stopped releases whose defect this release may still have, after `check`.
     """
 
     cluster: Cluster
@@ -92,7 +93,7 @@ class Rollout:
     idle: bool = False
     switched: Sequence[str] = ()
     unadopted: Cluster | None = None
-    _stops: Sequence[ReleaseEntry] = ()
+    stops: Sequence[ReleaseEntry] = ()
     _allow_stopped: bool = False
     _since: str = ""
     _may_break_calls: bool = False
@@ -115,19 +116,19 @@ class Rollout:
         return self.manifest.get("signatures") if self.manifest else entry.signatures if entry else None
 
     @property
-    def _findings(self) -> list[str] | None:
+    def findings(self) -> list[str] | None:
         """The marks of the compatibility report. If no host imported the app, they are unchanged."""
         current = self.record.current
         return self._report.marks() if self._report else current.findings if current else None
 
     @functools.cached_property
-    def _replacing(self) -> Cluster:
+    def replacing(self) -> Cluster:
         """The cluster with each node's `stop_first`. `check` reads it before the history changes."""
         return stop_first.decided(self.cluster, self.record, self.signatures)
 
     @property
     def _all_stop_first(self) -> bool:
-        nodes = [node for node in self._replacing.worker_nodes if not node.external]
+        nodes = [node for node in self.replacing.worker_nodes if not node.external]
         return bool(nodes) and all(node.stop_first for node in nodes)
 
     @property
@@ -216,10 +217,10 @@ class Rollout:
         """
         self._allow_stopped = allow_stopped
         if self.is_new_code(self.ready.built.id):
-            self._stops = [stop for stop in self.record.stops() if stop.blamed in ("", *self.tasks)]
-        if self._stops and self.why_not_compared and not allow_stopped:
+            self.stops = [stop for stop in self.record.stops() if stop.blamed in ("", *self.tasks)]
+        if self.stops and self.why_not_compared and not allow_stopped:
             raise ReleaseError(
-                f"nothing was changed: {self._stops[0].why_stopped}, and this release cannot show that it is"
+                f"nothing was changed: {self.stops[0].why_stopped}, and this release cannot show that it is"
                 f" fixed, because {self.why_not_compared}",
                 next_step=OVERRIDE,
             )
@@ -245,7 +246,7 @@ class Rollout:
     def check_room(self, order: Sequence[Sequence[str]]) -> None:
         """Raise `PreflightError` if the broker has too few free connections for a batch of ``order``."""
         cores = ({host: self.ready.hosts[host].cores for host in batch} for batch in order)
-        checks.require_room(self._replacing, cores)
+        checks.require_room(self.replacing, cores)
 
     @contextlib.contextmanager
     def accounting(self) -> Iterator[None]:
@@ -272,77 +273,17 @@ class Rollout:
         """Return the history's entry, with ``fields``. It starts before the hooks, which can fail tasks."""
         entry = releases.new_entry(self.ready.built.id, self.how, self.cluster.app_source, self.tasks)
         when = self._since or entry.when
-        return replace(entry, when=when, signatures=self.signatures, findings=self._findings, **fields)
-
-    def activate(self, order: Order, entry: ReleaseEntry | None) -> None:
-        """Switch the worker hosts batch by batch in ``order``, then the schedulers and Flower.
-
-        ``entry`` is added to the release history. It is None if the cluster's target is deployed again.
-        A rollback stays unfinished, so that a repeat after a failed health check goes no further back.
-
-        Raises:
-            ReleaseError: a new worker node failed. Hosts that have not switched keep their old nodes. If
-                the release ran a task worse than the old one, the other hosts have switched back.
-            DeployError: another step failed.
-            InterruptedByUserError: Ctrl-C. A release that was still being compared has been withdrawn.
-        """
-        cluster, record, release_id = self.cluster, self.record, self.ready.built.id
-        if self.manifest and (self.how == "up" or record.is_new(release_id)):  # `up` may change the broker
-            self.progress.notify(*checks.priority_notes(cluster, self.manifest))
-        membership.pause_skipped(cluster, self.progress)
-        if entry:
-            record.start(entry)
-        session.note_commit(cluster, release_id, self.ready.built.commit)
-        known = releases.tasks_of_clients(cluster)
-        self.withdraw_tasks(known)
-        plays = {role: self.plays.get(role, []) for role in (*APP_ROLES, "footprint")}
-        watch = self._watch(entry)
-        if order and record.current and not self.is_cold and (names := stop_first.names(self._replacing)):
-            self.progress.notify(stop_first.note(names))
-        node_checks = Checks(cluster.canary.start_timeout, watch)
-        recovery = Recovery(self, order, entry, known, node_checks, watch)
-        try:
-            self.switch(plays, order, node_checks)
-        except playbook.PlaybookError as error:
-            raise recovery.after_failure(error) from None
-        except playbook.PlaybookInterruptedError as error:
-            raise recovery.after_interruption(error) from None
-        self.switched = hosts_of(order)
-        if watch:
-            self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
-            self.unseen_tasks = watch.unseen_tasks()
-            self.idle = not cluster.on_hosts and watch.was_idle() and not self._stops
-            record.judge(watch.verdict)
-            self._show_verdict(watch)
-        elif self.is_new_code(release_id) and not cluster.servers_only:
-            self.missing_evidence = self.why_not_compared
-        add_to_audit(release=release_id)
-        snapshot.save_app_settings(cluster)
-        self.ready.keys.write_cluster_files(cluster, self.tasks)
-        session.note_tasks(cluster)
-        self.ready.app_variables.save()
-        self.progress.notify(*logins.record(cluster))
-        if not entry:
-            record.reach_target()
-            record.update_tasks(self.tasks, self.signatures, self._findings)
-        elif entry.how != "rollback":
-            record.complete()
-
-    def _show_verdict(self, watch: Watch) -> None:
-        if watch.was_idle():  # the command's last line says that evidence is missing
-            self.progress.done(watch.summary())
-        else:
-            self.progress.notify(watch.summary(), *watch.remarks())
+        return replace(entry, when=when, signatures=self.signatures, findings=self.findings, **fields)
 
     def switch(self, plays: Plays, order: Sequence[Sequence[str]], node_checks: Checks, **more: Any) -> None:
         """Run the rollout's ``plays``, with the worker hosts in the batches of ``order``."""
         plays = plays | {"worker": hosts_of(order)}
         with handover(self.cluster, node_checks) as socket:
             sizes = [len(batch) for batch in order] or [1]
-            more["cluster_stop_first"] = [f"worker-{name}" for name in stop_first.names(self._replacing)]
+            more["cluster_stop_first"] = [f"worker-{name}" for name in stop_first.names(self.replacing)]
             self.run("rollout", plays, **more, cluster_rollout_sizes=sizes, cluster_handover=socket)
 
-    def _watch(self, entry: ReleaseEntry | None) -> Watch | None:
+    def watch(self, entry: ReleaseEntry | None) -> Watch | None:
         """Return the judge of a release that replaces another, or None.
 
         The way back is never judged: neither a rollback, nor the current release after an unfinished one.
@@ -352,9 +293,9 @@ class Rollout:
             return None
         tasks = review.required_tasks(self.tasks)
         compared = Releases(
-            entry.id, current.id, tasks, self._may_break_calls, self._stops, self._allow_stopped
+            entry.id, current.id, tasks, self._may_break_calls, self.stops, self._allow_stopped
         )
-        nodes = [node for host in self.plays.get("worker", ()) for node in self._replacing.nodes_on(host)]
+        nodes = [node for host in self.plays.get("worker", ()) for node in self.replacing.nodes_on(host)]
         return Watch(cluster.canary, compared, self.progress.doing, nodes)
 
     def target_variables(self) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.operations.deploy import extra_vars, membership, task_queues, up
-from clusterkit.ops.operations.release import commands, compatibility, listing, rollout, summary
+from clusterkit.ops.operations.release import activation, commands, compatibility, listing, rollout, summary
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.order import batches
 from clusterkit.ops.operations.release.rollout import Rollout
@@ -179,7 +179,7 @@ def test_withdraws_removed_tasks_before_the_workers_switch_and_adds_new_ones_aft
     start: Start, old: Tasks, new: Tasks, first: list[str]
 ) -> None:
     step, hosts = start(old, new)
-    step.activate((("h1",),), step.new_entry())
+    activation.activate(step, (("h1",),), step.new_entry())
     assert hosts.calls == [*first, "rollout new: worker", f"clients {' '.join(sorted(new))}"]
     assert [(entry.id, entry.complete) for entry in step.record.entries] == [("old", True), ("new", True)]
 
@@ -189,7 +189,7 @@ def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(start: S
     step, hosts = start(A | B, A, how)
     hosts.failing = 1
     with pytest.raises(ReleaseError, match="failed on the canary h1") as failed:
-        step.activate((("h1",), ("h2",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2",)), step.new_entry())
     assert hosts.calls[3:] == ["clients tasks.a tasks.b", "rollout old: scheduler"]
     assert f" {how} again" in failed.value.next_step
     assert [entry.id for entry in step.record.entries] == ["old"]
@@ -210,7 +210,7 @@ def test_records_the_signatures_and_knows_the_way_back(
         step.record.start(entry("newer"))
     step.check(allow_missing=False)
     assert given == {"accept": False, "is_back": is_back}
-    step.activate((("h1",),), None if undoes else step.new_entry())
+    activation.activate(step, (("h1",),), None if undoes else step.new_entry())
     step.record.reach_target()
     assert [release.signatures for release in compatibility.running(step.record)] == [
         hosts.manifest["signatures"]
@@ -228,7 +228,7 @@ def test_old_nodes_get_their_concurrency_back_if_the_canary_fails(
     step.unadopted, step.cluster = CLUSTER, CLUSTER.model_copy(update={"worker_nodes": resized})
     hosts.failing = 1
     with pytest.raises(ReleaseError, match="failed on the canary h1"):
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert written == [(CLUSTER, first.name)]
 
 
@@ -241,7 +241,7 @@ def test_advises_a_rollback_after_a_later_batch_only_if_the_release_is_new(
     step, hosts = start(A, A, "up")
     hosts.failing = 2
     with pytest.raises(ReleaseError, match="failed on h2, h3") as failed:
-        step.activate((("h1",), ("h2", "h3")), step.new_entry() if is_new else None)
+        activation.activate(step, (("h1",), ("h2", "h3")), step.new_entry() if is_new else None)
     assert advice in failed.value.next_step
     assert bool(step.record.unfinished) is is_new
 
@@ -251,7 +251,7 @@ def test_cold_start_does_not_start_the_scheduler_before_the_workers(start: Start
     step, hosts = start(A | B, A, "up")
     step.ready.variables["cluster_cold_start"], hosts.failing = True, failing
     with contextlib.suppress(playbook.PlaybookError):
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert [call for call in hosts.calls if call.startswith("rollout")] == ["rollout new: worker"]
 
 
@@ -268,7 +268,7 @@ def test_offers_to_skip_a_host_that_dies_during_a_release(
 
     monkeypatch.setattr(playbook, "run", run)
     with pytest.raises(ReleaseError) as failed, membership.offering_to_skip(CLUSTER, "release"):
-        step.activate((("h1",), ("h2", "h3")), step.new_entry())
+        activation.activate(step, (("h1",), ("h2", "h3")), step.new_entry())
     offer = f", or deploy without h{batch}: clusterkit release --skip-unreachable"
     assert failed.value.next_step.endswith(offer) is is_lost
     assert not (is_lost and "fix the app" in failed.value.next_step)
@@ -279,7 +279,7 @@ def test_a_failed_rollback_stays_the_target_and_names_both_ways(start: Start, ba
     step, hosts = start(A, A, "rollback")
     hosts.failing = batch
     with pytest.raises(ReleaseError) as failed:
-        step.activate((("h1",), ("h2",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2",)), step.new_entry())
     assert step.record.target == step.record.unfinished is not None
     assert re.findall(r"clusterkit [\w ]+", failed.value.next_step) == [
         "clusterkit rollback old",
@@ -301,7 +301,7 @@ def test_counts_many_hosts_and_names_only_the_one_that_failed(
     monkeypatch.setattr(playbook, "run", run)
     monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter())
     with pytest.raises(ReleaseError, match="21 hosts switched") as failed, step.accounting():
-        step.activate(order, step.new_entry())
+        activation.activate(step, order, step.new_entry())
     assert re.findall(r"\bh\d+", f"{failed.value} {failed.value.next_step}") == ["h29"]
     output = io.StringIO()
     summary.show(summary.RolloutResult("new", "old", order, 1, ()), Console(file=output))
@@ -318,7 +318,7 @@ def test_hosts_that_return_from_a_withdrawn_release_lose_its_variables(
     monkeypatch.setattr(extra_vars, "for_release", lambda *given: returned.append(given) or variables(*given))
     hosts.interrupted = 1
     with pytest.raises(InterruptedByUserError):
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     ((_, _, environment, built, _),) = returned
     assert (built.id, environment.of("worker-cpu")) == ("old", {"MODE": "g"})
 
@@ -337,7 +337,7 @@ def test_does_not_advise_up_after_a_failed_undrain(start: Start) -> None:
     step, hosts = start(A, A, "up")
     hosts.failing = 1
     with pytest.raises(ReleaseError) as failed:
-        step.activate((("h1",),), None)
+        activation.activate(step, (("h1",),), None)
     assert failed.value.next_step == "fix the app or its settings and run the command again"
 
 
@@ -362,7 +362,7 @@ def test_regression_returns_every_host_to_the_old_release(
     step, hosts = start(A, A, how)
     hosts.failing = failing
     with pytest.raises(ReleaseError, match=f"new was stopped on {where}: task tasks.a failed") as stopped:
-        step.activate((("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
     assert hosts.calls[1:] == ["rollout old: worker"] * len(back)
     assert hosts.workers[2:] == back
     assert stopped.value.next_step.startswith("run clusterkit failed retry --release new ")
@@ -409,7 +409,7 @@ def test_cold_start_does_not_bypass_a_stop(start: Start, how: How, blamed: str, 
     step.check(allow_missing=False, allow_stopped=True)
     with pytest.raises(ReleaseError, match="bad was stopped for task") if is_refused else nullcontext():
         step.check(allow_missing=False)
-    step.activate((("h1",),), step.new_entry())
+    activation.activate(step, (("h1",),), step.new_entry())
     assert step.missing_evidence == ("no old worker node was running" if how == "up" else "")
 
 
@@ -420,7 +420,7 @@ def test_ctrl_c_withdraws_the_release_until_all_worker_hosts_have_switched(
     step, hosts = start(A, A)
     hosts.interrupted = batch
     with pytest.raises(InterruptedByUserError) as interrupted:
-        step.activate((("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
     assert (hosts.calls[1:], hosts.workers[2:]) == (["rollout old: worker"] * len(back), back)
     assert [release.outcome for release in step.record.withdrawn] == ["interrupted"] * len(back)
     assert ("failed retry --release new" in interrupted.value.next_step) is bool(back)
@@ -433,7 +433,7 @@ def test_withdrawal_names_the_tasks_that_only_the_new_release_has(start: Start, 
     step.record.update_tasks(A, None)
     hosts.interrupted = 1
     with pytest.raises(InterruptedByUserError) as interrupted:
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     warning = str(interrupted.value).partition("calls that the old release cannot run")[2]
     assert ("tasks.b" in warning, bool(warning)) == (new != A, new != A)
 
@@ -460,7 +460,7 @@ def test_the_period_of_a_release_includes_its_hooks(start: Start, monkeypatch: p
     with step.accounting():
         migrated_at = datetime.now(UTC)
         monkeypatch.setattr(releases, "_now", (migrated_at + timedelta(minutes=5)).isoformat)
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     ((first, last),) = step.record.periods("new")
     assert first <= migrated_at < last
 
@@ -472,7 +472,7 @@ def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.Mon
     output = io.StringIO()
     step.progress = Progress("", [], Console(file=output))
     with step.accounting():
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert "the canary check" in output.getvalue()
     assert "fail" not in output.getvalue()
     assert step.failures == ()
@@ -485,7 +485,7 @@ def test_warns_of_failures_that_the_comparison_did_not_see(
     monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter(["tasks.a"]))
     step, _ = start(A, A, how)
     with step.accounting():
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     output = io.StringIO()
     summary.show(summary.RolloutResult("new", "old", (), 1, (), failures=step.failures), Console(file=output))
     failed, dead = output.getvalue().splitlines()[1:]
@@ -500,7 +500,7 @@ def test_ctrl_c_says_that_it_leaves_a_release_that_is_not_compared(start: Start)
     step.cluster = CLUSTER.model_copy(update={"worker_nodes": nodes})
     hosts.interrupted = 1
     with pytest.raises(InterruptedByUserError, match=r"not withdrawn, because .* stops first") as interrupted:
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert "clusterkit rollback old" in interrupted.value.next_step
     assert hosts.calls == ["rollout new: worker"]
     assert step.record.unfinished
@@ -510,7 +510,7 @@ def test_ctrl_c_does_not_undo_a_rollback(start: Start) -> None:
     step, hosts = start(A, A, "rollback")
     hosts.interrupted = 1
     with pytest.raises(InterruptedByUserError):
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert hosts.calls == ["rollout new: worker"]
 
 
@@ -529,7 +529,7 @@ def test_release_without_evidence_goes_on_unless_the_inventory_requires_it(
     step.cluster = CLUSTER.model_copy(update={"canary": Canary(require_evidence=is_required)})
     refusal = r"withdrawn on the canary h1: .* not enough evidence.*\nnot seen .*: tasks.a\n"
     with pytest.raises(ReleaseError, match=refusal) if is_required else contextlib.nullcontext():
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     (new,) = (release for release in (*step.record.withdrawn, *step.record.entries) if release.id == "new")
     assert (new.verdict, new.complete) == ("not enough evidence", not is_required)
     step.record.refuse_stopped(CLUSTER, "new")
@@ -548,7 +548,7 @@ def test_release_whose_node_exits_during_the_comparison_stays_stopped(
     step, hosts = start(A, A)
     hosts.failing = 1
     with pytest.raises(ReleaseError, match="failed on the canary h1"):
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     with pytest.raises(ReleaseError, match="a new worker node exited"):
         step.record.refuse_stopped(CLUSTER, "new")
 
@@ -558,7 +558,7 @@ def test_advises_a_rollback_before_the_retry_if_a_host_cannot_return(start: Star
     step, hosts = start(A, A)
     hosts.failing, hosts.broken = 2, {"new", "old"}
     with pytest.raises(ReleaseError, match="h1 could not return") as stopped:
-        step.activate((("h1",), ("h2",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2",)), step.new_entry())
     assert stopped.value.next_step.startswith("run clusterkit rollback old, then run clusterkit failed")
     assert step.record.unfinished
     assert step.record.unfinished.outcome == "stopped"
@@ -579,7 +579,7 @@ def test_stopped_release_stays_unfinished_on_a_node_that_replaced_none(
     step, hosts = start(A, A)
     hosts.failing = 2
     with pytest.raises(ReleaseError) as stopped:
-        step.activate((("h1",), ("h2",)), step.new_entry())
+        activation.activate(step, (("h1",), ("h2",)), step.new_entry())
     assert (f"still run the new release: {node}" in str(stopped.value)) is stays
     assert ("No worker host runs the new release" in str(stopped.value)) is not stays
     assert stopped.value.next_step.startswith("run clusterkit rollback old") is stays
@@ -628,7 +628,7 @@ def test_judges_only_a_new_release_and_never_the_way_back(  # noqa: PLR0913
     step.cluster = CLUSTER.model_copy(
         update={"canary": CLUSTER.canary.model_copy(update={"compare": compare})}
     )
-    step.activate((("h1",),), entry(release_id, how) if release_id else None)
+    activation.activate(step, (("h1",),), entry(release_id, how) if release_id else None)
     assert bool(served[0].watch) is judged
 
 
@@ -637,7 +637,7 @@ def test_does_not_blame_the_app_for_a_node_that_is_still_starting(start: Start) 
     step, hosts = start(A, A)
     hosts.failing = 1
     with pytest.raises(ReleaseError) as failed:
-        step.activate((("h1",),), step.new_entry())
+        activation.activate(step, (("h1",),), step.new_entry())
     assert "may only be slow" in failed.value.next_step
     assert "`canary.start_timeout` (now 120 s)" in failed.value.next_step
     assert "fix the app" not in failed.value.next_step
@@ -656,11 +656,11 @@ def test_shows_a_finding_until_a_deployment_has_completed_with_it(start: Start) 
     hosts.manifest["unprefixed"] = {"tasks.a": ["debounce"]}
     assert "differences.md" in shown()
     assert "tasks.a: debounce" in shown()
-    step.activate((("h1",),), step.new_entry())
+    activation.activate(step, (("h1",),), step.new_entry())
     assert shown().startswith("findings about the app: nothing new; 0 errors, 1 warning, ")
     hosts.manifest["unprefixed"]["tasks.b"] = ["debounce"]
     assert [word in shown() for word in ("tasks.a", "tasks.b", "differences.md")] == [False, True, False]
-    step.activate((("h1",),), None)
+    activation.activate(step, (("h1",),), None)
     assert "nothing new" in shown()
 
 
