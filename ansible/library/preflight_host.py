@@ -31,17 +31,11 @@ Returns:
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import pwd
 import re
 import shutil
-import socket
-import stat
-import subprocess
 import sys
-import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -49,17 +43,15 @@ from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capacity import cores_of, memory_of
 from ansible.module_utils.clusterkit_firewall import admitted_operators, kernel_problem, rules_file
 from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
-from ansible.module_utils.clusterkit_processes import (
-    Listener,
-    Process,
-    belongs_to,
-    cluster_processes,
-    describe,
-    home_of,
-    listeners,
-    overlaps,
-    socket_owners,
+from ansible.module_utils.clusterkit_preflight import MEGABYTE, Host, Problem, run
+from ansible.module_utils.clusterkit_preflight_paths import (
+    check_devices,
+    check_home,
+    check_writable,
+    nearest_directory,
 )
+from ansible.module_utils.clusterkit_preflight_ports import check_ports
+from ansible.module_utils.clusterkit_processes import belongs_to, cluster_processes, describe
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -72,44 +64,15 @@ description:
   - Internal to clusterkit. The docstring of its source file has the details.
 """
 
-# Characters with no special meaning to shells, supervisord's configuration (%, ;, #) or Erlang's arguments.
-_PLAIN_PATH = re.compile(r"[\w./+@,=~-]+")
 
 _DISTRIBUTIONS = {"debian", "ubuntu"}
 # The accepted releases for systemd hosts. Codenames, because an unreleased Debian has no version number.
 _SUPPORTED_RELEASES = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble", "resolute")}
 # File in the cluster's home that names the cluster that owns the host.
 CLUSTER_FILE = "cluster"
-_MEGABYTE = 1024 * 1024
 
 # Maximum number of leftover processes listed in a message.
 _MAX_LISTED = 5
-
-
-@dataclass(frozen=True)
-class Problem:
-    """A failed check: its description, its fix, and the inventory variable involved, if any."""
-
-    what: str
-    next: str
-    variable: str = ""
-
-
-@dataclass(frozen=True)
-class Host:
-    """Facts about the host that several checks share."""
-
-    home: str
-    variables_file: str
-    stop_command: str
-    destroy_command: str
-    address_variable: str
-    running: bool
-    left: tuple[Process, ...]
-
-    def set_variable(self, name: str) -> str:
-        """Return advice for an error message, such as "set `name` in <the inventory's variables file>"."""
-        return f"set `{name}`" + (f" in {self.variables_file}" if self.variables_file else "")
 
 
 def supervisor_pid(home: str) -> int:
@@ -119,83 +82,6 @@ def supervisor_pid(home: str) -> int:
     except (OSError, ValueError):
         return 0
     return pid if describe(pid) and belongs_to(pid, home) else 0
-
-
-def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]:
-    """Yield a problem for each port that is in use, cannot be bound, or is assigned twice."""
-    table = listeners()
-    taken = {
-        (entry["address"], entry["port"]): next(
-            (item for item in table if item.port == entry["port"] and overlaps(item, entry["address"])), None
-        )
-        for entry in ports
-    }
-    owners = socket_owners(item.inode for item in taken.values() if item)
-    wanted: dict[tuple[str, int], str] = {}
-    other_clusters: dict[str, list[Mapping[str, Any]]] = {}
-    for entry in ports:
-        place = (entry["address"], entry["port"])
-        first = wanted.setdefault(place, entry["variable"])
-        if first != entry["variable"]:
-            what = f"port {place[1]} on {place[0]} is assigned to both `{first}` and `{entry['variable']}`"
-            yield Problem(what, f"{host.set_variable(entry['variable'])} to another port", entry["variable"])
-            continue
-        listener = taken[place]
-        owner = owners.get(listener.inode, 0) if listener else 0
-        home = home_of(owner) if owner else None
-        if home and home != host.home:
-            other_clusters.setdefault(home, []).append(entry)
-        elif not (owner and belongs_to(owner, host.home)):
-            yield from check_port(host, entry, describe_owner(listener, owner))
-    for home, entries in other_clusters.items():
-        places = ", ".join(f"{entry['port']} ({entry['service']})" for entry in entries)
-        what = f"these ports are taken by the cluster in {home}: {places}"
-        variable = "port_base" if len(entries) > 1 else entries[0]["variable"]
-        yield Problem(what, f"{host.set_variable(variable)} to another value, or stop that cluster", variable)
-
-
-def check_port(host: Host, entry: Mapping[str, Any], held: str) -> Iterator[Problem]:
-    """Yield a problem if a service cannot bind its port. `entry` has the service, address and port.
-
-    `held` is a phrase for the error message that describes the process already using the port.
-    """
-    error = bind_error(entry["address"], entry["port"])
-    if not error:
-        return
-    place = f"port {entry['port']} on {entry['address']}, for {entry['service']},"
-    change = f"{host.set_variable(entry['variable'])} to a free port"
-    if error.errno == errno.EADDRNOTAVAIL:
-        what = f"the address {entry['address']}, for {entry['service']}, does not belong to this host"
-        change = f"set `{host.address_variable}` of this host to one of its addresses"
-        yield Problem(what, change, host.address_variable)
-    elif error.errno == errno.EADDRINUSE:
-        yield Problem(f"{place} is taken {held}", f"stop that process, or {change}", entry["variable"])
-    else:
-        yield Problem(f"{place} cannot be used: {error.strerror}", change, entry["variable"])
-
-
-def bind_error(address: str, port: int) -> OSError | None:
-    """Try to listen on `address` and `port`. Return the error if that fails."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as server:
-            # The cluster's servers set this too, so connections in TIME_WAIT do not block the port.
-            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            server.bind((address, port))
-            server.listen(1)
-    except OSError as error:
-        return error
-    return None
-
-
-def describe_owner(listener: Listener | None, owner: int) -> str:
-    """Return a phrase that describes the process that holds a port."""
-    if owner:
-        process = describe(owner)
-        return f"by process {owner} ({process.command[:80] if process else 'which has just exited'})"
-    if listener:
-        return "by a process of another user"
-    return "(by a connection, or a process that this user cannot see)"
 
 
 def check_leftovers(host: Host) -> Iterator[Problem]:
@@ -224,11 +110,6 @@ def os_release() -> dict[str, str]:
         return {}
     pairs = (line.strip().partition("=") for line in text.splitlines())
     return {name: value.strip("\"'") for name, sign, value in pairs if sign}
-
-
-def run(command: list[str]) -> subprocess.CompletedProcess[bytes]:
-    """Run a quick, non-interactive command."""
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=30)
 
 
 def can_become_root() -> bool:
@@ -354,102 +235,6 @@ def control_address() -> str:
     return ""
 
 
-def nearest_directory(path: Path) -> Path:
-    """Return `path`, or its closest ancestor that is an existing directory."""
-    return next(directory for directory in [path, *path.parents] if directory.is_dir())
-
-
-def check_home(host: Host, disk_free_mb: int) -> Iterator[Problem]:
-    """Yield the problems with the cluster's installation directory: path, permissions and file system."""
-    directory = nearest_directory(Path(host.home))
-    move = f"move the checkout, or {host.set_variable('home')} to another path"
-    if not _PLAIN_PATH.fullmatch(host.home):
-        characters = "".join(sorted(set(_PLAIN_PATH.sub("", host.home))))
-        what = f"the path {host.home} contains {characters!r}, which breaks the start scripts of the services"
-        yield Problem(what, move, "home")
-    owner = directory.stat().st_uid
-    if str(directory) == host.home and owner != os.geteuid():
-        what = f"{host.home} belongs to the user with id {owner}, but the current user has id {os.geteuid()}"
-        yield Problem(what, "run the command as the owner, or remove the directory as the owner")
-    elif not os.access(directory, os.W_OK | os.X_OK):
-        yield Problem(f"cannot create {host.home}: {directory} is not writable", move, "home")
-    elif os.statvfs(directory).f_bavail:  # this test fails on a full disk, which is reported below
-        yield from check_sockets(directory, move)
-    status = os.statvfs(directory)
-    if status.f_flag & os.ST_NOEXEC:
-        yield Problem(
-            f"programs cannot be run from {directory}: its file system is mounted noexec", move, "home"
-        )
-    free = status.f_bavail * status.f_frsize // _MEGABYTE
-    if free < disk_free_mb:
-        what = f"{free} MB are free in the file system of {directory}, {disk_free_mb} MB are needed"
-        yield Problem(what, f"free disk space, or {move}", "home")
-
-
-def check_writable(paths: list[str], user: str) -> Iterator[Problem]:
-    """Yield a problem for each of `paths` that `user` (if empty, the current user) cannot write to."""
-    for path in paths:
-        place = nearest_directory(Path(path))
-        missing = str(place) != path
-        if missing and Path(path).exists():
-            yield Problem(f"worker nodes need to write to {path}, but it is not a directory", "remove it")
-        elif not missing and user and not may_write(user, path):
-            what = f"worker nodes run as {user}, who may not write to {path}"
-            yield Problem(
-                what, f"as root: chown {user} {path}; or remove it so that the deployment creates it"
-            )
-        elif not user and not os.access(place, os.W_OK | os.X_OK):
-            what = f"worker nodes need to write to {path}, but this user may not write to {place}"
-            yield Problem(what, f'sudo install -d -o "$(id -un)" {path}')
-
-
-def may_write(user: str, path: str) -> bool:
-    """Return whether `user` can write to `path`. If `user` does not exist yet, test the user `nobody`."""
-    try:
-        pwd.getpwnam(user)
-    except KeyError:
-        user = "nobody"
-    # The shell's `test`: Ubuntu 26.04's program ignores ACLs and supplementary groups (uutils #13197).
-    return run(["runuser", "-u", user, "--", "sh", "-c", 'test -w "$0" -a -x "$0"', path]).returncode == 0
-
-
-def check_devices(host: Host, paths: list[str]) -> Iterator[Problem]:
-    """Yield a problem for each of `paths` that is not a character device that a service could open."""
-    for path in paths:
-        if not Path(path).is_char_device():
-            what = f"worker nodes need the character device {path}, but this host has none"
-            advice = "load its driver at boot (NVIDIA: `nvidia-smi; nvidia-modprobe -u -c 0`, as root), or "
-            yield Problem(what, f"{advice}{host.set_variable('devices')} to this host's devices", "devices")
-            continue
-        found = Path(path).stat()
-        # A service gets the device's group, unless that is root's.
-        modes = (stat.S_IROTH | stat.S_IWOTH, *([stat.S_IRGRP | stat.S_IWGRP] if found.st_gid else []))
-        if not any(found.st_mode & mode == mode for mode in modes):
-            what = (
-                f"worker nodes cannot open {path}: it is {stat.filemode(found.st_mode)}, group {found.st_gid}"
-            )
-            yield Problem(what, "give it the mode 0660 and a group such as video, in a udev rule", "devices")
-
-
-def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
-    """Yield a problem if `directory` does not support Unix sockets and hard links to them.
-
-    supervisord hard-links its socket and retries forever if linking fails. `move` is the fix to suggest.
-    """
-    with tempfile.TemporaryDirectory(dir=directory, prefix=".preflight-") as place:
-        here = Path.cwd()
-        os.chdir(place)
-        try:
-            # Use a relative name: the full path may exceed the length limit for socket addresses.
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
-                server.bind("a")
-                os.link("a", "b")
-        except OSError as error:
-            yield Problem(f"cannot create Unix sockets in {directory}: {error.strerror}", move, "home")
-        finally:
-            os.chdir(here)
-
-
 def read_number(path: str) -> int | None:
     """Return the integer in a /proc or /sys file, or None if the file is missing or has other text."""
     try:
@@ -469,7 +254,7 @@ def memory_available_mb() -> int | None:
     # The container's own limit (cgroup v2, as it is seen from inside) may be lower.
     limit, used = read_number("/sys/fs/cgroup/memory.max"), read_number("/sys/fs/cgroup/memory.current")
     if limit is not None and used is not None:
-        available = min(available, (limit - used) // _MEGABYTE)
+        available = min(available, (limit - used) // MEGABYTE)
     return available
 
 

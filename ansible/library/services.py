@@ -32,11 +32,7 @@ from ansible.module_utils.clusterkit_backends import backend_of
 from ansible.module_utils.clusterkit_files import DIRECTORIES, FILES, FileSetError
 from ansible.module_utils.clusterkit_service_options import SERVICES
 from ansible.module_utils.clusterkit_service_plan import Run
-from ansible.module_utils.clusterkit_services import (
-    ServiceFailedError,
-    ServiceManagerError,
-    wait_until,
-)
+from ansible.module_utils.clusterkit_services import ServiceFailedError, ServiceManagerError, wait_until
 
 DOCUMENTATION = """
 module: services

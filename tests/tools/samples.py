@@ -68,7 +68,7 @@ def write_backup(module, vault, cluster, definitions, path: Path) -> None:
 
     vhost = definitions["queues"][0]["vhost"]
     definitions["queues"].append({"vhost": vhost, "name": "reports", "durable": True, "arguments": {}})
-    files = module._files(cluster.directory)
+    files = (getattr(module, "files_in", None) or module._files)(cluster.directory)
     entry = ScheduleEntry("nightly", {"definition": '{"task": "shop.report"}'}, START)
     state, modes = module._state_files(cluster.state_dir), dict.fromkeys(files, 0o644)
     backup = module.Backup(cluster.name, datetime.now(UTC), files, state, definitions, (entry,), modes)

@@ -13,7 +13,8 @@ import pytest
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.crashes import CrashWatch
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.remote.playbook import AppStartError, Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
+from clusterkit.ops.remote.playbook import AppStartError
 from tests.support.harness import eventually, new_cluster
 
 

@@ -21,6 +21,7 @@ from clusterkit.ops.config import broker_packages
 from tests.support.servers.ports import free_ports
 
 preflight_host = importlib.import_module("preflight_host")
+paths = importlib.import_module("ansible.module_utils.clusterkit_preflight_paths")
 
 ANSIBLE = Path(__file__).parents[3] / "ansible"
 
@@ -362,9 +363,9 @@ def test_reports_a_device_that_only_root_can_open(
 ) -> None:
     found = SimpleNamespace(st_mode=stat.S_IFCHR | mode, st_gid=gid)  # only root could create it
     monkeypatch.setattr(
-        preflight_host, "Path", lambda _: SimpleNamespace(is_char_device=lambda: True, stat=lambda: found)
+        paths, "Path", lambda _: SimpleNamespace(is_char_device=lambda: True, stat=lambda: found)
     )
-    problems = list(preflight_host.check_devices(None, ["/dev/nvidia0"]))
+    problems = list(paths.check_devices(None, ["/dev/nvidia0"]))
     assert ["cannot open /dev/nvidia0" in problem.what for problem in problems] == ([] if usable else [True])
 
 
@@ -398,13 +399,14 @@ def test_write_access_does_not_depend_on_the_program_test(monkeypatch: pytest.Mo
         Path(folder).chmod(0o777)
         Path(folder, "test").symlink_to("/bin/false")
         monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-        assert preflight_host.may_write("nobody", folder)
+        assert paths.may_write("nobody", folder)
 
 
 def test_module_syntax_is_valid_in_python_3_9() -> None:
     module = Path(str(preflight_host.__file__))
     shared = module.parents[1] / "plugins" / "module_utils"
-    for path in (module, shared / "clusterkit_packages.py", shared / "clusterkit_processes.py"):
+    parts = [shared / "clusterkit_packages.py", shared / "clusterkit_processes.py"]
+    for path in (module, *parts, *shared.glob("clusterkit_preflight*.py")):
         ast.parse(path.read_text(encoding="utf-8"), feature_version=(3, 9))
 
 

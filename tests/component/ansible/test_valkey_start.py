@@ -18,7 +18,7 @@ from clusterkit.ops.config import result_acl
 from clusterkit.ops.config.roles import shapes, valkey
 from clusterkit.ops.health.models import ServiceStatus
 from clusterkit.ops.health.stores import find_damage
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.monitor import catalogue
 from clusterkit.runtime.monitor.catalogue.store_servers import Stores
 from clusterkit.runtime.monitor.store_election import Phase, Store

@@ -15,7 +15,7 @@ from redbeat import RedBeatSchedulerEntry
 from redbeat.decoder import RedBeatJSONEncoder
 
 from clusterkit.ops.build import release
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.records.releases import Record
@@ -66,8 +66,8 @@ def check_store(cluster: LocalCluster, restored: backup.Backup) -> None:
     store = session.operator_app(cluster.model).backend.client
     assert revokes.has(store, ["revoked-before-the-backup"])
     check_job_runs(cluster)  # again, because the backup has neither its message nor its result
-    assert backup.later_pauses(restored, store, cluster.model) == []
-    (line,) = backup.later_pauses(replace(restored, paused=()), store, cluster.model)
+    assert restoration.later_pauses(restored, store, cluster.model) == []
+    (line,) = restoration.later_pauses(replace(restored, paused=()), store, cluster.model)
     assert line.startswith("queue io was paused after the backup, and stays paused")
 
 

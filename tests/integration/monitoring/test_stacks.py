@@ -26,7 +26,7 @@ from typer.testing import CliRunner
 
 from clusterkit.ops.cli import main
 from clusterkit.ops.remote import logs, session
-from clusterkit.ops.remote.playbook import Outcome
+from clusterkit.ops.remote.outcomes import Outcome
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED

@@ -10,7 +10,7 @@ import pytest
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import topology
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.remote import definitions
 from clusterkit.ops.state.credentials import pki, secrets, vault
 from tests.tools.samples import PASSWORD, SETTINGS
@@ -27,8 +27,8 @@ def _no_vault_password(monkeypatch):
 def restore(path, root):
     """Restore the backup's files. Return it, its cluster, and the definitions that a restore would add."""
     found, directory = backup.read(path, VAULT), root / "deploy/clusters/shop"
-    assert not backup.restore_files(
-        found, backup.load_cluster(found, root, directory), directory, keep_inventory=False
+    assert not restoration.restore_files(
+        found, restoration.load_cluster(found, root, directory), directory, keep_inventory=False
     )
     cluster = loader.load("shop", root)
     added, _ = definitions.additions(found.definitions, topology.definitions(cluster, secrets.of(cluster)))
@@ -71,7 +71,7 @@ def test_encrypted_secrets_of_format_1_keep_their_password(sample, tmp_path, mon
 def test_restores_an_inventory_without_its_removed_keys_and_obsolete_bindings(sample, tmp_path):
     found, cluster, added = restore(sample("backup-2") / "removed-keys.backup", tmp_path)
     assert (cluster.directory / "group_vars/all.yml").read_text() == f"{SETTINGS}log_format: json\n"
-    losses = list(backup._losses(found, cluster, backup.Secrets.SAME, "release"))
+    losses = list(restoration._losses(found, cluster, restoration.Secrets.SAME, "release"))
     assert [loss.split(": ")[1] for loss in losses[:3]] == [
         f"the removed key {key}" for key in ("apps", "logs", "outbox")
     ]

@@ -15,7 +15,7 @@ from redbeat.decoder import RedBeatJSONDecoder
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import schedule
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.queues import dead_letters, dump, files
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit, identity
@@ -194,7 +194,7 @@ def test_opens_the_backup_unless_it_is_newer(sample, cluster):
     assert [entry.name for entry in found.schedule] == ["echo-every-minute", "remind"]
     assert [(pause.queue, pause.reason) for pause in found.paused] == [("io", "upgrade")]
     assert (list(found.revoked), found.removed) == ([IDS["revoked"]], ())
-    assert [producer.name for producer in backup.load_cluster(found, cluster.root).producers] == ["web"]
+    assert [producer.name for producer in restoration.load_cluster(found, cluster.root).producers] == ["web"]
     path.write_bytes(VAULT.encrypt(b'{"format": "clusterkit backup 99"}'))
     with pytest.raises(NewerFormatError, match=UPGRADE):
         backup.read(path, VAULT)
@@ -236,7 +236,7 @@ def test_reads_the_records_of_the_result_store(sample, live, tmp_path):
         history = record(tmp_path / "history.db", gaps=[(1, 2, "clusterkit was upgraded")])
         waiting = task_info.describe(store, live.file("operator"), IDS["waiting"], history)
         assert waiting["notes"][-1].endswith("gap in the history: clusterkit was upgraded.")
-    with backup._result_store(live.model) as store:
+    with backup.result_store(live.model) as store:
         _, remind = schedule.read(store)
     definition = json.loads(remind.fields["definition"], cls=RedBeatJSONDecoder)
     assert (definition["args"], definition["schedule"].seconds) == (["changed"], 86_400)

@@ -6,7 +6,8 @@ from shlex import quote
 from typing import Final, Literal
 
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.outcomes import Task
 lazy from clusterkit.ops.inventory.model import Cluster
 
 _TABLE: Final = "clusterkit_fault"
@@ -73,10 +74,7 @@ class Hosts:
                 "a drill script failed:\n" + "\n".join(map(str, outcome.failures)),
                 next_step=self._cluster.command("status"),
             )
-        lines = {
-            host: result["stdout"].splitlines()
-            for host, result in outcome.of(playbook.Task.RUN_SCRIPT).items()
-        }
+        lines = {host: result["stdout"].splitlines() for host, result in outcome.of(Task.RUN_SCRIPT).items()}
         return ScriptRun(
             start=min(float(each[0]) for each in lines.values()),
             end=max(float(each[-1]) for each in lines.values()),

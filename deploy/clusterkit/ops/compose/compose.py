@@ -27,7 +27,7 @@ from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.remote.log_files import entries_of
-from clusterkit.ops.remote.playbook import Failure, Outcome, Task
+from clusterkit.ops.remote.outcomes import Failure, Outcome, Task
 from clusterkit.ops.state.credentials import app_environment, variable_changes
 from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock

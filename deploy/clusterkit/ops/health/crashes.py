@@ -6,6 +6,7 @@ lazy from collections.abc import Collection
 
 from clusterkit.ops.health import checks
 from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.contract.node_name import logical
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -16,11 +17,11 @@ _SYSTEMD_INTERVAL: Final = 4.0
 class CrashWatch:
     """Compares the running worker nodes with the processes in ``outcome``, the result of a rollout."""
 
-    def __init__(self, cluster: Cluster, outcome: playbook.Outcome, secrets: list[str]) -> None:
+    def __init__(self, cluster: Cluster, outcome: Outcome, secrets: list[str]) -> None:
         self._cluster, self._secrets = cluster, secrets
         self._started = {
             host: {"pids": result["pids"], "log_starts": result["log_starts"]}
-            for host, result in outcome.of(playbook.Task.RUN_WORKERS).items()
+            for host, result in outcome.of(Task.RUN_WORKERS).items()
         }
         self._interval = _SYSTEMD_INTERVAL if cluster.systemd else 0.0
         self._checked = time.monotonic()

@@ -8,7 +8,8 @@ lazy from rich.console import Console
 
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.health import checks
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.outcomes import Task
 lazy from clusterkit.ops.inventory.model import Cluster, Pool
 
 #: Default measurement period.
@@ -111,7 +112,7 @@ def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
             running.setdefault(service.host, {})[service.name] = service.pid
     variables = {"discover_seconds": seconds, "discover_processes": running}
     outcome = session.query(cluster, "discover", variables)
-    hosts = outcome.of(playbook.Task.MEASURE_RESOURCES)
+    hosts = outcome.of(Task.MEASURE_RESOURCES)
     return Found(
         tuple(HostResources.of(cluster, name, hosts[name]) for name in cluster.hosts if name in hosts),
         {failure.host: str(failure.result.get("msg") or "failed") for failure in outcome.failures},

@@ -21,7 +21,7 @@ import httpx
 from clusterkit.ops.health import unit_states
 from clusterkit.ops.health.models import RETIRING, TIMED_OUT, UNREACHABLE, Hosts, ServiceStatus
 from clusterkit.ops.health.problems import GROUP_SERVICES
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import dev_session
 from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases

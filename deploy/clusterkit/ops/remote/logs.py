@@ -14,7 +14,8 @@ lazy from collections.abc import Callable, Iterator, Mapping, Sequence
 from rich.text import Text
 lazy from rich.console import Console
 
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.contract.attempts import State, word
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -24,7 +25,7 @@ lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.runtime.contract.task_listing import ShownAttempt
 
 #: Takes the service, the number of lines, the cursors by host and service, and a task's ID.
-type Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], playbook.Outcome]
+type Fetch = Callable[[Cluster, str, int, dict[str, dict[str, str]], str], Outcome]
 
 #: The default number of lines per service, and of a task's entries per service.
 LINES, TASK_ENTRIES = 20, 100_000
@@ -53,7 +54,7 @@ def show(  # noqa: PLR0913 - options by name
     cursors = _cursors(results)
     while follow:
         time.sleep(_POLL_INTERVAL)
-        results = fetch(cluster, service, _BURST, cursors, "").of(playbook.Task.READ_LOGS)
+        results = fetch(cluster, service, _BURST, cursors, "").of(Task.READ_LOGS)
         printer.show(_logs(cluster, results))
         cursors |= {host: cursors.get(host, {}) | new for host, new in _cursors(results).items()}
     _raise_if_incomplete(cluster, outcome)
@@ -141,13 +142,13 @@ def last_lines(
     if not services:
         return {}
     read = fetch or partial(_fetch, hosts=list(services))
-    results = read(cluster, next(iter(services.values())), count, {}, "").of(playbook.Task.READ_LOGS)
+    results = read(cluster, next(iter(services.values())), count, {}, "").of(Task.READ_LOGS)
     return {
         host: [line for log in result["logs"] for line in log["lines"]] for host, result in results.items()
     }
 
 
-def _raise_if_incomplete(cluster: Cluster, outcome: playbook.Outcome) -> None:
+def _raise_if_incomplete(cluster: Cluster, outcome: Outcome) -> None:
     if hosts := sorted({failure.host for failure in outcome.failures}):
         raise ClusterUnreachableError(
             f"the output lacks the logs of {', '.join(hosts)}",
@@ -165,7 +166,7 @@ def _fetch(  # noqa: PLR0913 - `Fetch`, and an option
     task_id: str,
     *,
     hosts: Sequence[str] = ("all",),
-) -> playbook.Outcome:
+) -> Outcome:
     variables = {
         "log_hosts": list(hosts),
         "service_names": [service] if service else [],
@@ -176,14 +177,12 @@ def _fetch(  # noqa: PLR0913 - `Fetch`, and an option
     return session.query(cluster, "logs", variables)
 
 
-def _checked(
-    cluster: Cluster, outcome: playbook.Outcome, service: str, console: Console
-) -> dict[str, dict[str, Any]]:
+def _checked(cluster: Cluster, outcome: Outcome, service: str, console: Console) -> dict[str, dict[str, Any]]:
     for failure in outcome.failures:
         console.print(
             Text(f"cannot read the logs of {failure.host}: {failure.message}", style="yellow"), soft_wrap=True
         )
-    results = outcome.of(playbook.Task.READ_LOGS)
+    results = outcome.of(Task.READ_LOGS)
     slots = {name for result in results.values() for name in result["services"]}
     # worker-cpu.b is the second slot of the service worker-cpu.
     known = sorted({name.partition(".")[0] for name in slots})

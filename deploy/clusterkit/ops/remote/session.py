@@ -26,6 +26,7 @@ from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREF
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.remote import pages
+lazy from clusterkit.ops.remote.outcomes import Outcome
 lazy from clusterkit.ops.state.credentials.secrets import Role
 lazy from clusterkit.runtime import client
 lazy from clusterkit.runtime.contract.task_listing import Description
@@ -33,7 +34,7 @@ lazy from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_c
 lazy from clusterkit.runtime.monitor import task_info
 
 
-def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Outcome:
+def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> Outcome:
     """Run the read-only playbook ``name``. Unreachable hosts are returned in the outcome's ``failures``."""
     return playbook.run(cluster, name, {**base_variables(cluster), **variables}, partial=True)
 

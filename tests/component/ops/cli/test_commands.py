@@ -289,7 +289,7 @@ def backup_of_test(inventory: Inventory, tmp_path: Path) -> list[str]:
     content = backups.Backup(
         cluster="test",
         made=datetime(2026, 1, 2, tzinfo=UTC),
-        inventory=backups._files(inventory.directory)
+        inventory=backups.files_in(inventory.directory)
         | {"vault.yml": (then.directory / "vault.yml").read_bytes()},
         state=backups._state_files(then.state_dir),
         definitions={},

@@ -22,8 +22,9 @@ from clusterkit.ops.common.errors import InventoryError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import host_source, loader
 from clusterkit.ops.operations.deploy import membership
-from clusterkit.ops.operations.recovery import backup
-from clusterkit.ops.remote import playbook, reachability
+from clusterkit.ops.operations.recovery import backup, restoration
+from clusterkit.ops.remote import reachability
+from clusterkit.ops.remote.outcomes import Outcome
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import keystore
@@ -99,7 +100,7 @@ class Team:
             clone = Clone(cluster)
             clone.check_inventory()
             clone.record()
-            self.patch.setattr(membership, "_run", lambda *_: playbook.Outcome())  # the hosts do not exist
+            self.patch.setattr(membership, "_run", lambda *_: Outcome())  # the hosts do not exist
             membership.stop_leaving(cluster, Progress("up", [], Console(quiet=True)))
         return cluster
 
@@ -500,10 +501,12 @@ def test_the_hosts_record_cannot_give_a_host_another_role(signer: Team) -> None:
 @pytest.mark.long
 def test_a_backups_source_is_found_from_the_restored_inventory(team: Team) -> None:
     team.use("cloud.sh", inventory="../../../infra/cloud.sh")
-    files = backup._files(team.inventory.directory)
+    files = backup.files_in(team.inventory.directory)
     shutil.rmtree(team.inventory.directory)
     saved = backup.Backup("test", datetime.now(UTC), files, {}, {}, ())
-    assert backup.load_cluster(saved, team.inventory.root, team.inventory.directory).group("workers") == (
+    assert restoration.load_cluster(saved, team.inventory.root, team.inventory.directory).group(
+        "workers"
+    ) == (
         "w1",
         "w2",
     )

@@ -24,6 +24,9 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import down
 from clusterkit.ops.remote import orphans, playbook, stopping
+from clusterkit.ops.remote.outcomes import Failure, Outcome, Step, Task, deduplicate
+from clusterkit.ops.remote.playbook_events import Listener
+from clusterkit.ops.remote.playbook_process import LAUNCHER
 from clusterkit.ops.state import lock
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.release.environment import packed
@@ -39,7 +42,7 @@ def test_stop_kills_only_the_runs_tasks_after_the_grace_period(inventory: Invent
     started, proceed, other = (tmp_path / name for name in ("started", "proceed", "other"))
     wait = f"touch {started}; until test -e {proceed}; do sleep 0.1; done"
     cluster = with_playbook(inventory, {"name": "Wait", "raw": wait})
-    command: list[str | Path] = [sys.executable, playbook._LAUNCHER, playbook._path("sample")]
+    command: list[str | Path] = [sys.executable, LAUNCHER, playbook._path("sample")]
     (artifacts := tmp_path / "run").mkdir()
     with orphans.watched(artifacts) as variables:
         options: dict[str, Any] = {"env": os.environ | variables, "stdin": subprocess.DEVNULL}
@@ -75,7 +78,7 @@ def event(kind: str, task: str, action: str = "command", **more: Any) -> dict[st
 def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     watcher: Any = Watcher()
     cluster = loader.load("example", Path(__file__).resolve().parents[4])
-    listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
+    listener = Listener(cluster, Outcome(), watcher)
     facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
     for emitted in (
         event("play", "", name="Stop"),
@@ -102,14 +105,14 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
 def test_exactly_one_task_registers_each_result() -> None:
     files = (Path(__file__).resolve().parents[4] / "ansible").rglob("*.yml")
     found = Counter(name for file in files for name in re.findall(r"\bregister: (\w+)", file.read_text()))
-    assert {task: found[task] for task in playbook.Task} == dict.fromkeys(playbook.Task, 1)
+    assert {task: found[task] for task in Task} == dict.fromkeys(Task, 1)
 
 
 def test_a_result_is_found_by_its_variable_whatever_the_title(inventory: Inventory) -> None:
     def task(text: str, **keywords: Any) -> dict[str, Any]:
         return {"name": "The same title", "debug": {"msg": text}, **keywords}
 
-    hook, logs, script = playbook.Task.RUN_HOOK, playbook.Task.READ_LOGS, playbook.Task.RUN_SCRIPT
+    hook, logs, script = Task.RUN_HOOK, Task.READ_LOGS, Task.RUN_SCRIPT
     cluster = with_playbook(
         inventory,
         task("in the play", register=hook.value),
@@ -272,10 +275,10 @@ def with_secret(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
 @pytest.mark.parametrize("secret", [SECRET, "1", "e"])
 def test_a_secret_damages_no_later_result(inventory: Inventory, secret: str) -> None:
     data = {"release": "e1f", "pid": 1201, "files": [secret]}
-    keep = {"name": "Keep", "set_fact": {"kept": "{{ data }}"}, "register": playbook.Task.READ_LOGS.value}
+    keep = {"name": "Keep", "set_fact": {"kept": "{{ data }}"}, "register": Task.READ_LOGS.value}
     cluster = with_secret(inventory, keep, {"name": "Start", "fail": {"msg": "scheduler does not stay up"}})
     outcome = playbook.run(cluster, "sample", {"password": secret, "data": data}, partial=True)
-    assert outcome.of(playbook.Task.READ_LOGS)["localhost"]["ansible_facts"] == {"kept": data}
+    assert outcome.of(Task.READ_LOGS)["localhost"]["ansible_facts"] == {"kept": data}
     assert playbook.app_start_error(outcome, [])
 
 
@@ -325,19 +328,19 @@ def test_large_result_is_not_dropped(inventory: Inventory) -> None:
     ]
 
 
-def failure(host: str, task: str, message: str) -> playbook.Failure:
-    return playbook.Failure(task, host, {"msg": message})
+def failure(host: str, task: str, message: str) -> Failure:
+    return Failure(task, host, {"msg": message})
 
 
 def test_a_failed_loop_reports_the_error_of_its_item() -> None:
     items = [{"msg": "OK", "failed": False}, {"msg": "Connection refused", "failed": True}]
-    looped = playbook.Failure("Wait", "h1", {"msg": "One or more items failed", "results": items})
+    looped = Failure("Wait", "h1", {"msg": "One or more items failed", "results": items})
     assert str(looped) == "h1: Wait: Connection refused"
 
 
 def test_a_failed_loop_reports_a_full_disk() -> None:
     items = [{"failed": True, "module_stderr": "OSError: [Errno 28] No space left on device"}]
-    looped = playbook.Failure("Copy", "h1", {"msg": "One or more items failed", "results": items})
+    looped = Failure("Copy", "h1", {"msg": "One or more items failed", "results": items})
     assert looped.disk_full
     assert looped.message.startswith("the disk is full")
 
@@ -350,7 +353,7 @@ def test_merges_repeated_failures() -> None:
         failure("h2", "Report the failure", "it exited on h2 at 10:21\nlog"),
         failure("h3", "Report the failure", "another reason"),
     ]
-    assert list(map(str, playbook.deduplicate(failures))) == [
+    assert list(map(str, deduplicate(failures))) == [
         "h1, h2: Report the failure: it exited on h1 at 10:20\nlog",
         "h3: Report the failure: another reason",
     ]
@@ -364,7 +367,7 @@ def test_errors_redact_the_apps_secrets(inventory: Inventory) -> None:
         cluster, {"cluster_app_environments": {"scheduler": given, "worker-cpu": ""}}
     )
     result = {"msg": "json: hunter22 is wrong", "import_failed": True}
-    outcome = playbook.Outcome(failures=[playbook.Failure("Import the app", "h1", result)])
+    outcome = Outcome(failures=[Failure("Import the app", "h1", result)])
     assert "h1: Import the app: json: *** is wrong" in str(
         playbook._error(cluster, outcome, None, "send", secrets)
     )
@@ -394,8 +397,8 @@ def test_an_import_error_shows_its_last_cause_first(
     (folder / "broken.py").write_text(f"print('loading')\n{code}")
     command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "broken:app"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    failure = playbook.Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
-    error = str(playbook._error(inventory.load(), playbook.Outcome(failures=[failure]), None, "send", []))
+    failure = Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
+    error = str(playbook._error(inventory.load(), Outcome(failures=[failure]), None, "send", []))
     assert error.splitlines()[1 : len(expected) + 2] == [*expected, "h1: Import the app: failed"]
     assert set(re.findall(r'File "(.*)"', error)) == {"broken.py"}, "only the app's frames are shown"
 
@@ -415,16 +418,16 @@ def test_a_failed_import_check_has_one_next_step(
     (tmp_path / "broken.py").write_text(code)
     command = [sys.executable, "-m", "clusterkit.runtime.release.manifest", "broken:app"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    failure = playbook.Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
-    error = playbook._error(inventory.load(), playbook.Outcome(failures=[failure]), None, "send", [])
+    failure = Failure("Import the app", "h1", {"stderr": done.stderr, "import_failed": True})
+    error = playbook._error(inventory.load(), Outcome(failures=[failure]), None, "send", [])
     assert isinstance(error, ReleaseError)
     assert error.next_step.startswith(expected)
     assert "next:" not in str(error)
 
 
 def test_a_retry_replaces_only_the_steps_of_the_retried_hosts() -> None:
-    kept, old, new = (playbook.Step(f"Task {n}", "ping", host, {}) for n, host in enumerate("abb"))
-    outcome = playbook.Outcome(steps=[old, kept]).retried(["b"], playbook.Outcome(steps=[new]))
+    kept, old, new = (Step(f"Task {n}", "ping", host, {}) for n, host in enumerate("abb"))
+    outcome = Outcome(steps=[old, kept]).retried(["b"], Outcome(steps=[new]))
     assert outcome.steps == [kept, new]
 
 
@@ -433,7 +436,7 @@ def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inv
 
     def next_step(*, has_remedy: bool) -> str:
         result = {"msg": cluster.command("broker remove", "h2"), "has_remedy": has_remedy}
-        outcome = playbook.Outcome(failures=[playbook.Failure("Check the node", "h2", result)])
+        outcome = Outcome(failures=[Failure("Check the node", "h2", result)])
         error = playbook._error(cluster, outcome, None, "converge", [])
         assert isinstance(error, playbook.PlaybookError)
         return error.next_step

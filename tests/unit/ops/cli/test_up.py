@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from clusterkit.entry.main import app
-from clusterkit.ops.cli import main, options
+from clusterkit.ops.cli import options
+from clusterkit.ops.cli.cluster import deploy
 from clusterkit.ops.operations.deploy import up
 from tests.support.harness import ROOT
 
@@ -33,7 +34,7 @@ def test_warns_that_a_cluster_on_hosts_without_a_receiver_tells_nobody(
     inventory.settings(**settings)
     if "service_backend" in settings:
         inventory.hosts((ROOT / "deploy/clusters/local/hosts.yml").read_text())
-    monkeypatch.setattr(main, "load_changed", lambda *_, **__: inventory.load())
+    monkeypatch.setattr(deploy, "load_changed", lambda *_, **__: inventory.load())
     monkeypatch.setattr(up, "up", lambda *_: SimpleNamespace(to_json=lambda _: {"changes": 0}))
     result = CliRunner().invoke(app, ["cluster", "up", "--json"], catch_exceptions=False)
     assert (result.exit_code, json.loads(result.stdout)) == (0, {"changes": 0})

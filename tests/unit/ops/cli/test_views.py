@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 from rich.console import Console
 
-from clusterkit.ops.cli import main, views
+from clusterkit.ops.cli import views
+from clusterkit.ops.cli.cluster import status
 from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import NodeStatus
@@ -123,11 +124,11 @@ def test_status_has_an_address_behind_a_bastion_only_in_json(
     cluster = inventory.load()
     found = Status("test", "4.2.0", (), (), (), (), urls.pages(cluster), ())
     monkeypatch.setattr(host_ssh, "logins", lambda *_: {"h1": ["ssh", "-F", "none", *options, "h1"]})
-    monkeypatch.setattr(main, "load_deployed", lambda *_, **__: cluster)
+    monkeypatch.setattr(status, "load_deployed", lambda *_, **__: cluster)
     monkeypatch.setattr(checks, "status_of", lambda *_, **__: found)
-    main.show_status()
+    status.show_status()
     output = capsys.readouterr().out
     assert ("https://" in output) is not bool(options)
     assert ("through the bastion" in output) is bool(options)
-    main.show_status(as_json=True)
+    status.show_status(as_json=True)
     assert json.loads(capsys.readouterr().out)["urls"] == found.urls

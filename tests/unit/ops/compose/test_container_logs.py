@@ -17,7 +17,7 @@ from clusterkit.ops.cli import options
 from clusterkit.ops.compose import compose, plan
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.remote.playbook import Task
+from clusterkit.ops.remote.outcomes import Task
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from tests.support.harness import ROOT

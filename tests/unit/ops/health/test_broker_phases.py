@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterkit.ops.health import services
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases, broker_booting

@@ -17,7 +17,7 @@ from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.health import services, unit_states
 from clusterkit.ops.health.models import NO_ANSWER, ServiceStatus
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.remote.playbook import Failure, Outcome, Task
+from clusterkit.ops.remote.outcomes import Failure, Outcome, Task
 from clusterkit.ops.remote.timings import TaskRun
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.hosts import Suspended

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.state.records import inventory_edit
 from clusterkit.runtime import __version__
 from tests.unit.ops.conftest import SETTINGS, Inventory
@@ -83,13 +83,13 @@ def test_a_command_edits_a_copy_of_the_shared_nodes(inventory: Inventory) -> Non
 def test_a_restore_moves_a_changed_shared_file_aside(inventory: Inventory) -> None:
     extend(inventory, "app_source: ../../..")
     directory, file = inventory.directory, inventory.directory.parent / "shared.yml"
-    content = replace(BACKUP, inventory=backup._files(directory), shared={file.name: file.read_bytes()})
+    content = replace(BACKUP, inventory=backup.files_in(directory), shared={file.name: file.read_bytes()})
     content = backup.Backup.from_bytes(content.to_bytes(), file)
     file.write_text("changed")
-    cluster = backup.load_cluster(content, inventory.root, directory)
-    assert backup.conflicts(content, cluster, directory) == [file]
-    assert backup.conflicts(content, cluster, directory, keep_inventory=True) == []
-    aside = backup.restore_files(content, cluster, directory, keep_inventory=False)
+    cluster = restoration.load_cluster(content, inventory.root, directory)
+    assert restoration.conflicts(content, cluster, directory) == [file]
+    assert restoration.conflicts(content, cluster, directory, keep_inventory=True) == []
+    aside = restoration.restore_files(content, cluster, directory, keep_inventory=False)
     assert aside
     assert (aside / "shared.yml").read_text() == "changed"
     assert inventory.load().app == cluster.app

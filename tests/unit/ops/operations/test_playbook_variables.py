@@ -25,7 +25,7 @@ from clusterkit.ops.operations.access import rotate
 from clusterkit.ops.operations.deploy import down, extra_vars, prepare, restart
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Step, Task
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.credentials import app_environment, pki, variable_changes
 from clusterkit.ops.state.records.releases import Record
@@ -144,7 +144,7 @@ class Handed:
         self.runs.append((name, variables))
         fit = {host: {**FACTS, "running": False} for host in cluster.hosts}
         ran = {host: {"stdout": f"ran on {host}"} for host in cluster.hosts}
-        restarted = playbook.Step("Restart", "service_control", "h1", {"affected": ["flower"]})
+        restarted = Step("Restart", "service_control", "h1", {"affected": ["flower"]})
         return Outcome({Task.FIND_PROBLEMS: fit, Task.RUN_HOOK: ran}, steps=[restarted])
 
     @property

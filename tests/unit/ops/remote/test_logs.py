@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.remote import logs, session
-from clusterkit.ops.remote.playbook import Failure, Outcome, Task
+from clusterkit.ops.remote.outcomes import Failure, Outcome, Task
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

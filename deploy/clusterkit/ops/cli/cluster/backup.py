@@ -23,7 +23,9 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.plurals import counted
 lazy from clusterkit.ops.operations.recovery import backup as backups
-lazy from clusterkit.ops.operations.recovery.backup import Backup, Restored
+lazy from clusterkit.ops.operations.recovery import restoration
+lazy from clusterkit.ops.operations.recovery.backup import Backup
+lazy from clusterkit.ops.operations.recovery.restoration import Restored
 lazy from clusterkit.ops.operations.release.commands import source_option
 lazy from clusterkit.ops.state.credentials import vault
 lazy from clusterkit.ops.state.credentials.vault import Vault
@@ -118,21 +120,21 @@ def restore(
       clusterkit cluster restore monday.backup --cluster lab
       clusterkit cluster restore monday.backup --cluster lab --keep   # new hosts
     """
-    options = backups.Options(force, app_source and source_option(app_source), other_release)
+    options = restoration.Options(force, app_source and source_option(app_source), other_release)
     content = backups.read(file, _vault(password_file, new=False))
     directory = _directory(cluster, content.cluster)
     if keep_inventory:
         described = load(str(directory), secrets=False)
     else:
-        described = backups.load_cluster(content, ROOT, directory)
-    present = backups.compare_secrets(content, described, directory)
-    if present is backups.Secrets.REPLACED and not force:
+        described = restoration.load_cluster(content, ROOT, directory)
+    present = restoration.compare_secrets(content, described, directory)
+    if present is restoration.Secrets.REPLACED and not force:
         raise BadInputError(
             f"{directory / 'vault.yml'} has replaced the backup's secrets: cluster {content.cluster!r} was"
             " taken over or created again",
             next_step="--force restores the backup with these later secrets",
         )
-    conflicts = backups.conflicts(content, described, directory, keep_inventory=keep_inventory)
+    conflicts = restoration.conflicts(content, described, directory, keep_inventory=keep_inventory)
     if conflicts and not force:
         raise BadInputError(
             "\n  ".join(
@@ -141,7 +143,7 @@ def restore(
             ),
             next_step="--force moves them aside; --keep keeps the existing inventory",
         )
-    moved_to = backups.restore_files(content, described, directory, keep_inventory=keep_inventory)
+    moved_to = restoration.restore_files(content, described, directory, keep_inventory=keep_inventory)
     if moved_to:  # reported now, because the next step fails if the hosts reject the backup's CA
         stderr.print(
             f"moved aside: the previous files are in {moved_to}",
@@ -150,7 +152,7 @@ def restore(
             soft_wrap=True,
         )
     loaded = load_changed(str(directory), change_server, yes=yes)
-    done = backups.finish_restore(content, loaded, present, options, stderr)
+    done = restoration.finish_restore(content, loaded, present, options, stderr)
     if as_json:
         print_json(
             {

@@ -20,6 +20,7 @@ from clusterkit.ops.config import addresses, broker_packages, broker_versions
 from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.operations.deploy.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records.servers import Servers
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
@@ -191,7 +192,7 @@ def _variables(cluster: Cluster, hosts: tuple[str, ...], gate_timeout: int) -> d
     }
 
 
-def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> playbook.Outcome:
+def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> Outcome:
     try:
         return playbook.run(cluster, _RESTART, variables, progress)
     except InterruptedByUserError as error:
@@ -202,26 +203,24 @@ def _run(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> pla
         ) from error
 
 
-def _offers(outcome: playbook.Outcome) -> list[Offer]:
-    packages = outcome.of(playbook.Task.QUERY_PACKAGE)
-    return [
-        Offer.of(host, node, packages[host]) for host, node in outcome.of(playbook.Task.QUERY_NODE).items()
-    ]
+def _offers(outcome: Outcome) -> list[Offer]:
+    packages = outcome.of(Task.QUERY_PACKAGE)
+    return [Offer.of(host, node, packages[host]) for host, node in outcome.of(Task.QUERY_NODE).items()]
 
 
 def _old_version(offer: Offer) -> str:
     return offer.installed if offer.order == "newer" else offer.running
 
 
-def _result(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -> RestartResult:
-    kept = outcome.of(playbook.Task.RECORD_RESTART)
+def _result(hosts: tuple[str, ...], outcome: Outcome, seconds: float) -> RestartResult:
+    kept = outcome.of(Task.RECORD_RESTART)
     facts = {host: result["ansible_facts"]["rabbitmq_restarted"] for host, result in kept.items()}
     turns = tuple(
         BrokerRestart(host, fact["before"], fact["after"], round(float(fact["seconds"]), 1))
         for host in hosts
         if (fact := facts.get(host))
     )
-    settled = outcome.of(playbook.Task.SETTLE_QUEUES)
+    settled = outcome.of(Task.SETTLE_QUEUES)
     repairs = tuple(change for result in settled.values() for change in result.get("changes", ()))
     return RestartResult(turns, repairs, seconds)
 

@@ -23,7 +23,7 @@ from clusterkit.ops.health import services
 from clusterkit.ops.health.models import RETIRING, Drift, Hosts
 from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.playbook import Outcome, Plays, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import write_private
@@ -31,6 +31,7 @@ from clusterkit.ops.state.sharing import shared, snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
 lazy from clusterkit.ops.common.progress import Progress
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote.playbook import Plays
 lazy from clusterkit.ops.state.credentials.secrets import Secrets
 
 _PHASE: Final = "Changes since the last run"

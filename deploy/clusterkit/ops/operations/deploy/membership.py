@@ -19,6 +19,7 @@ from clusterkit.ops.health.models import NO_ANSWER
 from clusterkit.ops.operations.deploy import retirement
 from clusterkit.ops.operations.deploy.retirement import DISABLE, SETS, Job
 from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state.credentials import existing
 from clusterkit.ops.state.records import deployed, source_hosts
 from clusterkit.ops.state.records.deployed import Machine, Stamp
@@ -182,7 +183,7 @@ def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequen
 
 def _run(
     cluster: Cluster, jobs: Mapping[str, Job], known: Mapping[str, Machine], progress: Progress
-) -> playbook.Outcome:
+) -> Outcome:
     """Run each host's job. ``known`` says where the hosts are that the inventory lacks."""
     retired = {}
     for name, job in jobs.items():
@@ -195,7 +196,7 @@ def _run(
             host.update(known[name].login.items(), inventory_dir=str(cluster.directory))
         retired[name] = {"host": host, "sets": job.sets, "script": "\n".join(["set -e", *job.commands])}
     if not retired:
-        return playbook.Outcome()
+        return Outcome()
     shared.check(cluster)
     variables = {**session.base_variables(cluster), "cluster_retired": retired}
     return playbook.run(cluster, "retire", variables, progress, partial=True)
@@ -205,7 +206,7 @@ def _inspect(
     cluster: Cluster, jobs: Mapping[str, Job], known: Mapping[str, Machine], progress: Progress
 ) -> dict[str, str]:
     """Return the output of the ``jobs`` by host, without the hosts that did not answer."""
-    results = _run(cluster, jobs, known, progress).of(playbook.Task.RUN_RETIREMENT)
+    results = _run(cluster, jobs, known, progress).of(Task.RUN_RETIREMENT)
     return {host: result["stdout"] for host, result in results.items() if "stdout" in result}
 
 

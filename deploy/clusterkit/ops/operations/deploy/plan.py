@@ -26,6 +26,7 @@ from clusterkit.ops.operations.deploy.plan_changes import Change
 from clusterkit.ops.operations.release import compatibility, stop_first
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import playbook
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
 from clusterkit.ops.state.records import configurations
@@ -153,12 +154,10 @@ def _compare_tasks(
     return compatibility.check(cluster, old, new, accept=accept, is_back=record.undoes(release_id))
 
 
-def _release_changes(
-    cluster: Cluster, record: Record, release_id: str, outcome: playbook.Outcome
-) -> Iterator[Change]:
+def _release_changes(cluster: Cluster, record: Record, release_id: str, outcome: Outcome) -> Iterator[Change]:
     current = record.current.id if record.current else ""
     detail = f"replaces {current}" if current not in {"", release_id} else ""
-    for host, result in outcome.of(playbook.Task.INSTALL_RELEASE).items():
+    for host, result in outcome.of(Task.INSTALL_RELEASE).items():
         if current != release_id or not result["current"]:
             yield Change("deploy", "release", release_id, (host,), detail)
     if not record.pinned(cluster) and record.needs_hooks(release_id, cluster.hooks.steps()):
@@ -167,7 +166,7 @@ def _release_changes(
         yield from (Change("run", "hook", name) for name in names if getattr(cluster.hooks, name))
 
 
-def _cached_manifest(outcome: playbook.Outcome) -> Manifest | None:
+def _cached_manifest(outcome: Outcome) -> Manifest | None:
     return next(iter(outcome.manifests().values()), None)
 
 

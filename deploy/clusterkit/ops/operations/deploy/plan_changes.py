@@ -9,7 +9,7 @@ from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, OTHER_DU
 from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, due_queue
 lazy from clusterkit.ops.config.host_requirements import HostFacts
 lazy from clusterkit.ops.inventory.model import Cluster
-lazy from clusterkit.ops.remote.playbook import Outcome, Step
+lazy from clusterkit.ops.remote.outcomes import Outcome, Step
 
 #: The plan has one line for these, not one for each of their bindings.
 _DELAY_ROUTE: Final = (DELAY_ENTRY, DELAY_EXCHANGE, DUE_EXCHANGE, OTHER_DUE_EXCHANGE, OTHER_DUE)

@@ -23,6 +23,7 @@ from clusterkit.ops.operations.deploy import existing_servers, extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, reachability, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
+from clusterkit.ops.remote.outcomes import Task
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
 from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.records.releases import Record
@@ -208,7 +209,7 @@ def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress:
         host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
         hook = worker.hook(cluster, ready.built.id, request)
         variables = {**ready.variables, "cluster_hook": hook, "cluster_hook_host": host}
-        output: str = playbook.run(cluster, "hook", variables).of(playbook.Task.RUN_HOOK)[host]["stdout"]
+        output: str = playbook.run(cluster, "hook", variables).of(Task.RUN_HOOK)[host]["stdout"]
         return output
 
     return ReleaseHooks(
@@ -273,7 +274,7 @@ def check_hosts(
         "cluster_roles": {"preflight": preflight_role.entries(cluster)},
     }
     outcome = playbook.run(cluster, "preflight", variables, progress)
-    results = outcome.of(playbook.Task.FIND_PROBLEMS)
+    results = outcome.of(Task.FIND_PROBLEMS)
     proxied = host_ssh.proxied(cluster, list(results)) if cluster.on_hosts else set()
     hosts = {name: HostFacts.of(result, proxied=name in proxied) for name, result in results.items()}
     reachability.preflight(cluster, hosts)
@@ -298,7 +299,7 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
         "broker_hosts": new,
         "broker_bundle": broker_packages.pack(cluster),
     }
-    results = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
+    results = playbook.run(cluster, "broker_offers", variables).of(Task.QUERY_PACKAGE)
     others = _running_version(cluster)
     offers = [Offer.of_new(host, package, others) for host, package in results.items()]
     progress.notify(

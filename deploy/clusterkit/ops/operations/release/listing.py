@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from typing import Any
 
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.outcomes import Task
 from clusterkit.ops.state.records.releases import Record
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
@@ -27,7 +28,7 @@ class KnownRelease:
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:
     """Return the releases, even failed ones, newest first, with the hosts that have each one installed."""
     record = Record.load(cluster)
-    installed = _processes(session.query(cluster, "releases", {}).of(playbook.Task.LIST_RELEASES))
+    installed = _processes(session.query(cluster, "releases", {}).of(Task.LIST_RELEASES))
     newest = {(entry.name, entry.complete): entry for entry in (*record.withdrawn, *record.entries)}
     deployed = [entry for entry in (record.current, record.unfinished) if entry]
 

@@ -27,6 +27,7 @@ from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.operations.release.order import are_many, hosts_of
 from clusterkit.ops.remote import handover_server, playbook, session
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state.records import releases
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.masking.masker import masked
@@ -42,7 +43,7 @@ lazy from clusterkit.runtime.contract.manifest import Manifest, Signatures
 if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.operations.deploy.prepare import Prepared
-    from clusterkit.ops.remote.playbook import Outcome, Plays
+    from clusterkit.ops.remote.playbook import Plays
     from clusterkit.ops.state.records.configurations import Configuration
     from clusterkit.ops.state.records.release_entry import How, ReleaseEntry, Verdict
     from clusterkit.ops.state.records.releases import Record
@@ -85,7 +86,7 @@ class Rollout:
     old_tasks: Tasks
     again: Sequence[str] = ("up",)
     previous: Configuration | None = None
-    outcome: Outcome = field(default_factory=playbook.Outcome)
+    outcome: Outcome = field(default_factory=Outcome)
     verdict: Verdict = ""
     missing_evidence: str = ""
     failures: tuple[str, ...] = ()
@@ -102,7 +103,7 @@ class Rollout:
     @property
     def manifest(self) -> Manifest | None:
         """The description of the app, or None if nothing about it changed, so that no host imported it."""
-        return self.outcome.manifest() if self.outcome.of(playbook.Task.INSTALL_RELEASE) else None
+        return self.outcome.manifest() if self.outcome.of(Task.INSTALL_RELEASE) else None
 
     @property
     def tasks(self) -> Tasks:
@@ -170,7 +171,7 @@ class Rollout:
             pool.submit(importlib.import_module, "clusterkit.ops.health.status")
             self.run(name, plays)
         # The preflight cannot tell these versions: a blank host has no package lists.
-        results = self.outcome.results.pop(playbook.Task.INSTALL_PACKAGES, {})
+        results = self.outcome.results.pop(Task.INSTALL_PACKAGES, {})
         hosts = {
             host: replace(self.ready.hosts[host], servers=result.get("servers", {}))
             for host, result in results.items()

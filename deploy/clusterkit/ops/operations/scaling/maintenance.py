@@ -18,6 +18,7 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 lazy from clusterkit.ops.inventory.model import Cluster, Group
+lazy from clusterkit.ops.remote.outcomes import Outcome
 
 _SERVERS: Final[frozendict[Group, str]] = frozendict({"brokers": "broker", "results": "result store"})
 
@@ -119,7 +120,7 @@ def _variables(cluster: Cluster, host: str) -> dict[str, Any]:
     return {**extra_vars.for_brokers(addresses.resolved(cluster)), "maintained_host": host}
 
 
-def _affected(outcome: playbook.Outcome) -> tuple[str, ...]:
+def _affected(outcome: Outcome) -> tuple[str, ...]:
     return tuple(name for step in outcome.steps for name in step.result.get("affected", ()))
 
 

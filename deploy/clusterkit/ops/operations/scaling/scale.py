@@ -14,6 +14,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster, Sizes, WorkerNode
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.remote import playbook
+from clusterkit.ops.remote.outcomes import Task
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records import configurations, scale_marks
@@ -107,10 +108,7 @@ def write_sizes(cluster: Cluster, node: str, progress: Progress | None = None) -
         outcome = playbook.run(
             cluster, "discover", {**variables, "discover_seconds": 0, "discover_processes": {}}
         )
-        cores = {
-            host: resources["cores"]
-            for host, resources in outcome.of(playbook.Task.MEASURE_RESOURCES).items()
-        }
+        cores = {host: resources["cores"] for host, resources in outcome.of(Task.MEASURE_RESOURCES).items()}
     playbook.run(
         cluster, "scale", {**variables, "cluster_sizes": worker.sizes(cluster, found, cores)}, progress
     )

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE, KEYS, Existing, parse
-from clusterkit.ops.state.credentials import app_environment, keystore
+from clusterkit.ops.state.credentials import app_environment, cached_files, keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.runtime.contract.cluster_file import replicas_for_majority
 from clusterkit.runtime.errors import NoClusterError
@@ -25,7 +25,7 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE
 def recorded(cluster: Cluster) -> Existing:
     """Return the record of the last deployment. It is empty if the cluster has its own servers."""
     try:
-        content = json.loads((cluster.state_dir / keystore.EXISTING_FILE).read_bytes())
+        content = json.loads((cluster.state_dir / cached_files.EXISTING_FILE).read_bytes())
     except FileNotFoundError:
         return Existing()
     return Existing(
@@ -55,7 +55,7 @@ def confirming_replicas(cluster: Cluster) -> int:
 def save(cluster: Cluster, found: Existing) -> None:
     """Record ``found`` for all operators. The caller must hold the cluster lock."""
     with keystore.publishing(cluster):
-        write_private(cluster.state_dir / keystore.EXISTING_FILE, json.dumps(asdict(found)).encode())
+        write_private(cluster.state_dir / cached_files.EXISTING_FILE, json.dumps(asdict(found)).encode())
 
 
 def read(cluster: Cluster) -> Existing:

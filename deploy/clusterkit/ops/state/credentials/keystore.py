@@ -39,30 +39,19 @@ lazy from cryptography.fernet import Fernet, InvalidToken
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.loader import VAULT_FILE
-from clusterkit.ops.state.credentials import vault
-from clusterkit.ops.state.credentials.vault import locked, write_private
+from clusterkit.ops.state.credentials import cached_files, vault
+from clusterkit.ops.state.credentials.vault import bytes_of, locked, write_private
 from clusterkit.runtime.contract import formats
-from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: In the state directory.
 SEALED_FILE, PASSWORD_FILE = "sealed", "vault-password"
-#: In the state directory: the record of `state.existing`.
-EXISTING_FILE: Final = "existing-servers"
-#: In the state directory: the record of `records.configurations`.
-CONFIGURATIONS_FILE: Final = "configurations"
 #: Shared with the hosts in plain text. It exists if the vault has a `vhost`, which `reset` must know even
 #: if the vault is unreadable.
 _OWN_VHOST_FILE: Final = "own-vhost"
 #: In the state directory: the hosts' copy of `vault.yml`, written when this clone's file is outdated.
 _NEWEST_FILE: Final = "newest-vault.yml"
 GUIDE: Final = "docs/howto/team.md"
-_TRUSTED_CAS: Final = "pki/ca.pem"
-#: Patterns of the files in the state directory that are rebuilt from `sealed`.
-_CACHED: Final = (
-    *(f"{name}.json" for name in ("operator", *OWN_PRODUCERS, "producers/*")),
-    *("ca.pem", "pki/authorities", "ca-*.pem", EXISTING_FILE, CONFIGURATIONS_FILE),
-)
 _FIELDS: Final = frozendict(
     {"cluster": str, "revision": int, "changed": str, "key": str, "passwords": dict, "ca": dict}
 )
@@ -202,7 +191,8 @@ def refresh(cluster: Cluster) -> bool:
     if not (cluster.on_hosts and has_secrets(cluster)):
         return False
     with locked(cluster.state_dir):
-        return _restore_files(cluster, _load(cluster))
+        sealed = _load(cluster)
+        return cached_files.restore(cluster, sealed.files, sealed.vault["ca"])
 
 
 @contextlib.contextmanager
@@ -217,7 +207,7 @@ def publishing(cluster: Cluster) -> Iterator[None]:
         return
     with locked(cluster.state_dir):  # a concurrent `refresh` would undo the writes
         yield
-        _seal(cluster, replace(_load(cluster), files=_cached_files(cluster)))
+        _seal(cluster, replace(_load(cluster), files=cached_files.read(cluster)))
 
 
 @contextlib.contextmanager
@@ -229,33 +219,25 @@ def writable(cluster: Cluster, push: Callable[[], None]) -> Iterator[None]:
     to the hosts. It must raise if the upload fails.
     """
     path, password_file = path_of(cluster), cluster.state_dir / PASSWORD_FILE
-    before, old_password = _bytes_of(path), _bytes_of(password_file)
+    before, old_password = bytes_of(path), bytes_of(password_file)
     is_new_lab = before is None and not belongs_in_git(cluster)
     _pushers[cluster.state_dir] = push
     if cluster.on_hosts:
-        hide_cache(cluster.root)
+        cached_files.hide_cache(cluster.root)
     try:
         yield
     finally:
         del _pushers[cluster.state_dir]
-        if cluster.on_hosts and _bytes_of(password_file) not in {None, old_password}:
+        if cluster.on_hosts and bytes_of(password_file) not in {None, old_password}:
             sys.stderr.write(
                 f"the vault password is in {password_file}: save it in a password manager. Colleagues and CI"
                 f" jobs need it as {vault.PASSWORD_VARIABLE}; see {GUIDE}\n"
             )
         status = _git_status(path) if belongs_in_git(cluster) and path.exists() else b""
-        if status or (cluster.on_hosts and _bytes_of(path) not in {None, before} and not is_new_lab):
+        if status or (cluster.on_hosts and bytes_of(path) not in {None, before} and not is_new_lab):
             sys.stderr.write(f"commit and push {path}: other clones cannot operate the cluster without it\n")
             if status.startswith(b"!!"):
                 sys.stderr.write("Git ignores that file: add it with `git add --force`\n")
-
-
-def hide_cache(root: Path) -> None:
-    """Make Git ignore `.cluster/` in the project ``root``, because it contains passwords in plain text."""
-    path = root / ".cluster" / ".gitignore"
-    if not path.exists():
-        path.parent.mkdir(exist_ok=True)
-        path.write_text("*\n", encoding="utf-8")
 
 
 def reset(cluster: Cluster) -> None:
@@ -436,7 +418,7 @@ def _is_outdated(content: dict[str, Any], sealed: _Sealed) -> bool:
 
 def _read_vault(cluster: Cluster) -> dict[str, Any]:
     path = path_of(cluster)
-    stored = _bytes_of(path)
+    stored = bytes_of(path)
     if stored is None:
         raise _missing(cluster)
     if b"<<<<<<<" in stored:
@@ -494,11 +476,11 @@ def _write_vault(path: Path, content: dict[str, Any], secret: vault.Vault) -> No
 
 
 def _read_sealed(cluster: Cluster, key: str) -> _Sealed | None:
-    stored = _bytes_of(cluster.state_dir / SEALED_FILE)
+    stored = bytes_of(cluster.state_dir / SEALED_FILE)
     if stored is None:
         return None
     try:
-        return _Sealed(**json.loads(zlib.decompress(_cipher(key).decrypt(stored))))
+        return _Sealed(**json.loads(zlib.decompress(Fernet(key).decrypt(stored))))
     except InvalidToken, ValueError:
         raise PreflightError(
             f"{path_of(cluster)} does not match the hosts of cluster {cluster.name!r}: the cluster's secrets"
@@ -518,64 +500,12 @@ def _seal(cluster: Cluster, sealed: _Sealed) -> None:
 
 def _write_sealed(cluster: Cluster, sealed: _Sealed) -> None:
     plain = zlib.compress(json.dumps(asdict(sealed)).encode())
-    write_private(cluster.state_dir / SEALED_FILE, _cipher(sealed.vault["key"]).encrypt(plain))
+    write_private(cluster.state_dir / SEALED_FILE, Fernet(sealed.vault["key"]).encrypt(plain))
     if "vhost" in sealed.vault:
         write_private(cluster.state_dir / _OWN_VHOST_FILE, b"")
     else:
         (cluster.state_dir / _OWN_VHOST_FILE).unlink(missing_ok=True)
     _pushers[cluster.state_dir]()
-
-
-def _cipher(key: str) -> Fernet:
-    return Fernet(key)
-
-
-def _cached_paths(cluster: Cluster) -> dict[str, Path]:
-    state = cluster.state_dir
-    return {str(path.relative_to(state)): path for pattern in _CACHED for path in state.glob(pattern)}
-
-
-def _cached_files(cluster: Cluster) -> dict[str, str]:
-    return {
-        name: _with_ca_files(name, path.read_text(encoding="utf-8"), None)
-        for name, path in _cached_paths(cluster).items()
-    }
-
-
-def _with_ca_files(name: str, text: str, folder: Path | None) -> str:
-    """Return ``text``, the content of the file ``name``, with its CA certificates in ``folder``, if given.
-
-    That folder differs between clones. Only JSON connection files name it; other text is returned unchanged.
-    """
-    if not name.endswith(".json"):
-        return text
-    content = json.loads(text)
-    if content.get("store_ca_file") is None:  # both servers are the cluster's own
-        paths = {"ca_file": str(folder / "ca.pem") if folder else ""}
-    else:
-        names = {key: content[key].rpartition("/")[2] for key in ("ca_file", "store_ca_file")}
-        paths = {key: str(folder / name) if folder and name else name for key, name in names.items()}
-    return json.dumps(content | paths, indent=1) + "\n"
-
-
-def _restore_files(cluster: Cluster, sealed: _Sealed) -> bool:
-    state, ca = cluster.state_dir, sealed.vault["ca"]
-    hide_cache(cluster.root)
-    wanted = {name: _with_ca_files(name, text, state) for name, text in sealed.files.items()}
-    if ca:
-        wanted[_TRUSTED_CAS] = "".join(
-            authority["certificate"] for authority in (ca["authority"], ca["other"]) if authority
-        )
-    # A deployment copies a new CA of the existing servers before it takes the lock, and uploads it later.
-    removable = {name: path for name, path in _cached_paths(cluster).items() if not name.startswith("ca-")}
-    obsolete = [path for name, path in removable.items() if sealed.files and name not in wanted]
-    for path in obsolete:
-        path.unlink()
-    changed = {name: text for name, text in wanted.items() if _bytes_of(state / name) != text.encode()}
-    for name, text in changed.items():
-        (state / name).parent.mkdir(mode=0o700, exist_ok=True)
-        write_private(state / name, text.encode())
-    return bool(changed or obsolete)
 
 
 def _git_status(path: Path) -> bytes:
@@ -585,13 +515,6 @@ def _git_status(path: Path) -> bytes:
         return b""
     command = [git, "--no-optional-locks", "status", "--porcelain", "--ignored", "-uall", "--", path.name]
     return subprocess.run(command, cwd=path.parent, capture_output=True, check=False).stdout
-
-
-def _bytes_of(path: Path) -> bytes | None:
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return None
 
 
 def _digest(content: dict[str, Any]) -> str:

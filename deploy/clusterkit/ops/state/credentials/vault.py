@@ -174,3 +174,11 @@ def write_private(path: Path, content: bytes) -> None:
     """Write ``path`` with mode 0600 (`durable.write`), unless `read_only`. Hold the directory's lock."""
     if not _read_only.get():
         durable.write(path, content)
+
+
+def bytes_of(path: Path) -> bytes | None:
+    """Return the content of the file ``path``, or None if it does not exist."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None

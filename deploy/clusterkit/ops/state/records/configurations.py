@@ -16,7 +16,7 @@ lazy from collections.abc import Collection, Iterator, Mapping
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.inventory.model.workers import Sizes, WorkerNode
-from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.credentials import cached_files, keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records.releases import Record
 lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
@@ -171,7 +171,7 @@ def _digest(value: object) -> str:
 
 def load(cluster: Cluster) -> dict[str, Configuration]:
     """Return the recorded configurations by `ReleaseEntry.name`. A takeover may have lost them."""
-    path = cluster.state_dir / keystore.CONFIGURATIONS_FILE
+    path = cluster.state_dir / cached_files.CONFIGURATIONS_FILE
     stored = json.loads(path.read_bytes()) if path.exists() else {}
     return {name: Configuration.from_json(content) for name, content in stored.items()}
 
@@ -200,7 +200,7 @@ def save(cluster: Cluster, record: Record, name: str, configuration: Configurati
     if after != before:
         content = json.dumps({other: asdict(kept) for other, kept in after.items()})
         with keystore.publishing(cluster):
-            write_private(cluster.state_dir / keystore.CONFIGURATIONS_FILE, content.encode())
+            write_private(cluster.state_dir / cached_files.CONFIGURATIONS_FILE, content.encode())
 
 
 def pinned(cluster: Cluster) -> Configuration | None:

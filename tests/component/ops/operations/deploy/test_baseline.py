@@ -20,7 +20,7 @@ from clusterkit.ops.health.models import RETIRING, Hosts, ServiceStatus
 from clusterkit.ops.operations.deploy import baseline, prepare
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state.credentials import keystore, pki, secrets
 from tests.support.inputs import vaults
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE

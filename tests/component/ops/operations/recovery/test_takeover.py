@@ -15,6 +15,7 @@ from clusterkit.ops.operations.deploy import prepare
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.operations.recovery import takeover as operation
 from clusterkit.ops.remote import playbook
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import identity
 from clusterkit.ops.state.credentials import keystore, pki
 from clusterkit.ops.state.credentials.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE
@@ -75,10 +76,10 @@ def test_keeps_the_secrets_until_the_services_have_stopped(
     with cluster_lock(cluster):
         Record.load(cluster).deployed("r1", "up", ".", {})
 
-    def run(_: Cluster, name: str, *__: object) -> playbook.Outcome:
+    def run(_: Cluster, name: str, *__: object) -> Outcome:
         if name == "down":
             raise InterruptedByUserError("interrupted")
-        return playbook.Outcome({playbook.Task.INSTALL_RELEASE: {"h1": {"manifest": {"tasks": {}}}}})
+        return Outcome({Task.INSTALL_RELEASE: {"h1": {"manifest": {"tasks": {}}}}})
 
     hosts = dict.fromkeys(cluster.hosts, HostFacts(**FACTS))
     monkeypatch.setattr(prepare, "check_hosts", lambda *_, **__: hosts)

@@ -18,7 +18,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy.credentials import Credentials
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.state import identity
 from clusterkit.ops.state.credentials import keystore, pki, secrets
 from clusterkit.ops.state.credentials.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE, VAULT_VARIABLE, Vault
@@ -362,12 +362,12 @@ def test_a_local_cluster_ignores_the_password_and_leaves_nothing_to_commit(
     monkeypatch.setenv("GITHUB_ACTIONS", "true")
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
-    cluster, before = inventory.load(), backup._files(inventory.directory)
+    cluster, before = inventory.load(), backup.files_in(inventory.directory)
     with cluster_lock(cluster):
         passwords = secrets.of(cluster)
     monkeypatch.delenv(PASSWORD_VARIABLE)
     assert secrets.of(cluster) == passwords
-    assert (backup._files(inventory.directory), capsys.readouterr().err) == (before, "")
+    assert (backup.files_in(inventory.directory), capsys.readouterr().err) == (before, "")
 
 
 def test_a_colleague_needs_only_the_generated_password(
@@ -403,7 +403,7 @@ def test_a_reset_replaces_the_generated_password(generated: Cluster, monkeypatch
 
 def backup_of(cluster: Cluster) -> backup.Backup:
     vault, file = Vault(typed="of the backup"), cluster.root / "backup"
-    files, state = backup._files(cluster.directory), backup._state_files(cluster.state_dir)
+    files, state = backup.files_in(cluster.directory), backup._state_files(cluster.state_dir)
     file.write_bytes(vault.encrypt(replace(BACKUP, inventory=files, state=state).to_bytes()))
     return backup.read(file, vault)
 
@@ -416,7 +416,7 @@ def test_a_backup_restores_the_vault_file(
     first: Cluster = request.getfixturevalue(kind)
     second = clone(first)
     keystore.path_of(second).unlink()
-    backup.restore_files(backup_of(first), second, second.directory, keep_inventory=keep_inventory)
+    restoration.restore_files(backup_of(first), second, second.directory, keep_inventory=keep_inventory)
     assert deploy(second) == deploy(first)
 
 
@@ -425,7 +425,7 @@ def test_a_backup_restores_a_lost_password_and_keeps_a_later_vault_file(generate
     shutil.rmtree(generated.state_dir)
     with pytest.raises(PreflightError, match="needs a vault password"):
         deploy(generated)
-    assert backup.restore_files(content, generated, generated.directory, keep_inventory=True) is None
+    assert restoration.restore_files(content, generated, generated.directory, keep_inventory=True) is None
     assert deploy(generated) == later
 
 
@@ -439,7 +439,7 @@ def test_a_forced_restore_keeps_later_secrets(first: Cluster, how: str) -> None:
     (first.directory / "notes.md").write_text("added since")
     shutil.rmtree(first.state_dir)
     file = keystore.path_of(first).read_bytes()
-    aside = backup.restore_files(content, first, first.directory, keep_inventory=False)
+    aside = restoration.restore_files(content, first, first.directory, keep_inventory=False)
     assert aside
     assert (aside / "inventory" / "notes.md").exists()
     assert keystore.path_of(first).read_bytes() == file
@@ -449,7 +449,7 @@ def test_a_forced_restore_keeps_later_secrets(first: Cluster, how: str) -> None:
 def test_a_restore_replaces_the_revoked_secrets_of_an_outdated_clone(first: Cluster) -> None:
     second = clone(first)
     later = deploy(first, rotate=True)
-    backup.restore_files(backup_of(first), second, second.directory, keep_inventory=True)
+    restoration.restore_files(backup_of(first), second, second.directory, keep_inventory=True)
     assert deploy(second) == later
 
 
@@ -457,10 +457,10 @@ def test_a_restore_keeps_a_vault_that_has_branched_off_since_the_backup(first: C
     second = clone(first)
     deploy(first, rotate=True)
     content = backup_of(first)
-    assert backup.compare_secrets(content, second, second.directory) is backup.Secrets.OLDER
+    assert restoration.compare_secrets(content, second, second.directory) is restoration.Secrets.OLDER
     branch = keystore._read_vault(second) | {"changed": "2999-01-01T00:00:00+00:00"}
     keystore._write_vault(keystore.path_of(second), branch, keystore._password(second))
-    assert backup.compare_secrets(content, second, second.directory).stay
+    assert restoration.compare_secrets(content, second, second.directory).stay
 
 
 def test_a_restore_stops_if_only_the_hosts_have_the_later_secrets(first: Cluster) -> None:
@@ -468,7 +468,7 @@ def test_a_restore_stops_if_only_the_hosts_have_the_later_secrets(first: Cluster
     deploy(first, rotate=True)
     shutil.rmtree(first.state_dir)
     keystore.path_of(first).unlink()
-    backup.restore_files(content, first, first.directory, keep_inventory=False)
+    restoration.restore_files(content, first, first.directory, keep_inventory=False)
     with pytest.raises(PreflightError, match="is out of date"):
         deploy(first)
 
@@ -479,4 +479,4 @@ def test_a_restore_refuses_to_replace_a_vault_that_it_cannot_read(generated: Clu
         keystore.reset(generated)
     shutil.rmtree(generated.state_dir)
     with pytest.raises(PreflightError, match="may have replaced the backup's secrets"):
-        backup.restore_files(content, generated, generated.directory, keep_inventory=False)
+        restoration.restore_files(content, generated, generated.directory, keep_inventory=False)

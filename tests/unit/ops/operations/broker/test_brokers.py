@@ -10,7 +10,7 @@ from rich.console import Console
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.broker import brokers
 from clusterkit.ops.operations.broker.brokers import BrokerRestart
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.errors import BadInputError
 
 CLUSTER = loader.load("local", Path(__file__).resolve().parents[5])

@@ -7,7 +7,7 @@ from pathlib import Path
 import amqp
 import pytest
 
-from clusterkit.ops.cli import main
+from clusterkit.ops.cli.cluster import lifecycle
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.operations.deploy import contents
 from clusterkit.ops.queues.transport import connected
@@ -37,9 +37,9 @@ def test_counts_messages_records_and_files(
         store.zadd(schedule_keys.DUE, {"report": 1})
     create(model.home, "worker/state/model.bin", "worker/state/cache/a", "flower/state/dropped/1.jsonl")
     create(model.state_dir, "dropped/1.jsonl", "dropped/1.jsonl.loaded")
-    monkeypatch.setattr(main, "load", lambda _: model)
+    monkeypatch.setattr(lifecycle, "load", lambda _: model)
     with pytest.raises(BadInputError, match="destroying cluster"):
-        main.destroy.__wrapped__()
+        lifecycle.destroy.__wrapped__()
     assert {line.strip() for line in capsys.readouterr().err.splitlines()} >= {
         "tasks in queue cpu: 2",
         "tasks in queue default: 0",

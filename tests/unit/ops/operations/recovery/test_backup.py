@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import backup, restoration
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.vault import Vault
@@ -64,9 +64,9 @@ def test_reads_a_backup_without_a_release(file: Path) -> None:
 
 def test_refuses_to_deploy_another_release(inventory: Inventory) -> None:
     cluster = inventory.load()
-    backup.require_release(cluster, BACKUP.release, "0123456789ab")
+    restoration.require_release(cluster, BACKUP.release, "0123456789ab")
     with pytest.raises(ReleaseError, match=r"ran release 0123456789ab \(rollback by .* builds release other"):
-        backup.require_release(cluster, BACKUP.release, "other")
+        restoration.require_release(cluster, BACKUP.release, "other")
 
 
 def test_rejects_a_wrong_password_and_a_corrupt_file(file: Path) -> None:
@@ -103,7 +103,7 @@ def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory,
     directory, cluster = tmp_path / "elsewhere" / "test", inventory.load()
     directory.mkdir(parents=True)
     (directory / "hosts.yml").write_text("other")
-    aside = backup.restore_files(BACKUP, cluster, directory, keep_inventory=False)
+    aside = restoration.restore_files(BACKUP, cluster, directory, keep_inventory=False)
     assert aside
     assert (aside / "inventory" / "hosts.yml").read_text() == "other"
     modes = {name: (directory / name).stat().st_mode & 0o777 for name in BACKUP.inventory}
@@ -111,8 +111,8 @@ def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory,
 
 
 def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) -> None:
-    files = backup._files(inventory.directory)
-    found = backup.load_cluster(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
+    files = backup.files_in(inventory.directory)
+    found = restoration.load_cluster(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)
     assert found.directory.is_relative_to(inventory.root / ".cluster")
     assert list((inventory.root / ".cluster").iterdir()) == []
 
@@ -120,18 +120,18 @@ def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) 
 #: Reads a backup from stdin and is killed while validating its inventory.
 KILLED_RESTORE = """
 import os, pathlib, signal, sys
-from clusterkit.ops.operations.recovery import backup
-backup.loader.load = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+from clusterkit.ops.operations.recovery import backup, restoration
+restoration.loader.load = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 root = pathlib.Path(sys.argv[1])
-backup.load_cluster(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
+restoration.load_cluster(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)
 """
 
 
 def test_cleans_up_after_a_killed_restore(inventory: Inventory) -> None:
-    content = replace(BACKUP, inventory=backup._files(inventory.directory))
+    content = replace(BACKUP, inventory=backup.files_in(inventory.directory))
     command = [sys.executable, "-c", KILLED_RESTORE, str(inventory.root)]
     assert subprocess.run(command, input=content.to_bytes(), check=False).returncode == -signal.SIGKILL
-    backup.load_cluster(content, inventory.root)
+    restoration.load_cluster(content, inventory.root)
     assert list((inventory.root / ".cluster").iterdir()) == []
 
 
@@ -148,7 +148,7 @@ def test_new_checkout_takes_over_a_local_cluster_only_with_its_own_backup(
     cookie.write_text(kept.erlang_cookie if own else "another")
     content = replace(BACKUP, state=backup._state_files(cluster.state_dir))
     shutil.rmtree(cluster.state_dir)
-    backup.restore_files(content, cluster, cluster.directory, keep_inventory=True)
+    restoration.restore_files(content, cluster, cluster.directory, keep_inventory=True)
     refused = pytest.raises(PreflightError, match="another checkout")
     with (
         contextlib.nullcontext() if own else refused,
@@ -163,18 +163,18 @@ def test_a_forced_restore_replaces_the_secrets_of_a_local_cluster(inventory: Inv
     cluster, directory = inventory.load(), inventory.directory
     kept = secrets.of(cluster)
     content = replace(
-        BACKUP, inventory=backup._files(directory), state=backup._state_files(cluster.state_dir)
+        BACKUP, inventory=backup.files_in(directory), state=backup._state_files(cluster.state_dir)
     )
-    assert backup.conflicts(content, cluster, directory) == []
+    assert restoration.conflicts(content, cluster, directory) == []
     shutil.rmtree(cluster.state_dir)
-    assert backup.conflicts(content, cluster, directory) == []
+    assert restoration.conflicts(content, cluster, directory) == []
     assert secrets.of(cluster) != kept
     other = backup._state_files(cluster.state_dir)
     inventory.write("other", "notes.md")
     files = [cluster.state_dir / "vault.yml", cluster.state_dir / "vault-password"]
-    assert backup.conflicts(content, cluster, directory) == [directory, *files]
-    assert backup.conflicts(content, cluster, directory, keep_inventory=True) == files
-    aside = backup.restore_files(content, cluster, directory, keep_inventory=False)
+    assert restoration.conflicts(content, cluster, directory) == [directory, *files]
+    assert restoration.conflicts(content, cluster, directory, keep_inventory=True) == files
+    aside = restoration.restore_files(content, cluster, directory, keep_inventory=False)
     assert aside
     assert backup._state_files(aside) == other
     assert secrets.of(cluster) == kept

@@ -16,7 +16,7 @@ from clusterkit.extras.imports import import_cluster
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations import schedule
-from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.operations.recovery import restoration
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import playbook, session
@@ -93,7 +93,7 @@ def test_a_restore_writes_the_keys_that_are_declared_to_be_backed_up(server: Sto
     store, _ = two_stores(server, decode=True)
     paused = SimpleNamespace(queue="default", to_json=dict)
     saved: Any = SimpleNamespace(paused=[paused], revoked={"id": 1}, statics=["report"], schedule=[])
-    backup.restore_store(saved, store, replace_entries=False)
+    restoration.restore_store(saved, store, replace_entries=False)
     written = {max(filter(key.startswith, store_keys.FATES), key=len) for key in store.scan_iter()}
     assert written == {name for name, fate in store_keys.FATES.items() if fate.is_backed_up}
 

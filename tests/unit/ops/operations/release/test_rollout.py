@@ -40,7 +40,7 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.remote.management import Queue
-from clusterkit.ops.remote.playbook import Outcome, Task
+from clusterkit.ops.remote.outcomes import Failure, Outcome, Task
 from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 from clusterkit.ops.state.records import releases
 from clusterkit.ops.state.records.configurations import Configuration
@@ -261,7 +261,7 @@ def test_offers_to_skip_a_host_that_dies_during_a_release(
     start: Start, monkeypatch: pytest.MonkeyPatch, batch: int, is_lost: bool
 ) -> None:
     step, _ = start(A, A)
-    failures = [playbook.Failure("Run the worker nodes", f"h{batch}", {"unreachable": is_lost})]
+    failures = [Failure("Run the worker nodes", f"h{batch}", {"unreachable": is_lost})]
 
     def run(*_: Any) -> Outcome:
         raise playbook._error(CLUSTER, Outcome(failures=failures, plays=batch), None, "rollout", [])
@@ -293,7 +293,7 @@ def test_counts_many_hosts_and_names_only_the_one_that_failed(
 ) -> None:
     step, _ = start(A, A)
     order = batches([f"h{number}" for number in range(1, 31)], (), "", 0)
-    failures = [playbook.Failure("Run the worker nodes", "h29", {"unreachable": True})]
+    failures = [Failure("Run the worker nodes", "h29", {"unreachable": True})]
 
     def run(*_: Any) -> Outcome:
         raise playbook._error(CLUSTER, Outcome(failures=failures, plays=len(order)), None, "rollout", [])
@@ -349,8 +349,8 @@ def _regression(monkeypatch: pytest.MonkeyPatch) -> None:
         watch.regression = watch.refusal = "task tasks.a failed"
         return watch
 
-    original = Rollout._watch
-    monkeypatch.setattr(Rollout, "_watch", judge)
+    original = Rollout.watch
+    monkeypatch.setattr(Rollout, "watch", judge)
 
 
 @pytest.mark.usefixtures("_regression")
