@@ -17,6 +17,7 @@ from clusterkit.ops.compose import images
 from clusterkit.ops.config.roles import flower, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.inventory.model import Cluster, Host, WorkerNode
+from clusterkit.ops.inventory.model.workers import keys_refused_by
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
@@ -45,8 +46,6 @@ POOL_VARIABLE: Final = "CLUSTERKIT_POOL"
 CONCURRENCY_VARIABLE: Final = "CLUSTERKIT_CONCURRENCY"
 #: Containers listen on all interfaces, because their address in the project's network is not known.
 _ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104 - published on loopback only, by compose.yaml
-#: Node options that are dropped when a variant selects a pool other than prefork.
-_PREFORK_ONLY: Final = {"max_tasks_per_child", "max_memory_per_child", "soft_time_limit"}
 
 
 @dataclass(frozen=True)
@@ -150,7 +149,7 @@ def _node(node: WorkerNode, environment: dict[str, Any]) -> WorkerNode:
     if POOL_VARIABLE not in environment:
         return node
     changes = {"pool": environment[POOL_VARIABLE], "concurrency": environment[CONCURRENCY_VARIABLE]}
-    kept = {key: value for key, value in node.model_dump().items() if key not in _PREFORK_ONLY}
+    kept = node.model_dump(exclude=set(keys_refused_by(changes["pool"])))
     return WorkerNode.model_validate({**kept, **changes})
 
 

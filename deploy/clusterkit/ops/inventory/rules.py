@@ -16,10 +16,16 @@ from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import overlap
 from clusterkit.ops.inventory.model.ports import ONLY_ON_HOSTS, default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
-from clusterkit.ops.inventory.model.workers import WorkerNode, profile_defaults, profiles_of
+from clusterkit.ops.inventory.model.workers import (
+    NODE_KEYS,
+    POOLS,
+    WorkerNode,
+    keys_refused_by,
+    profile_defaults,
+    profiles_of,
+)
 from clusterkit.ops.inventory.yaml_source import KeyPath, format_path
 from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
-from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS
 from clusterkit.runtime.util.suggest import did_you_mean
 
 #: The key path and message of an error or warning.
@@ -30,7 +36,6 @@ _EVENTLET: Final = (
     "eventlet is deprecated by its maintainers, who plan to end support in April 2027, so this pool is"
     " provisional. Switch to `pool: gevent`; only tasks that import eventlet directly need changes"
 )
-_PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait")
 
 
 @dataclass(frozen=True)
@@ -98,8 +103,13 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
             )
         if pool == "eventlet":
             yield (*path, "pool"), _EVENTLET
-        for key, pools in ENFORCING_POOLS.items():
-            if node.get(key) is not None and pool not in (*pools, "asyncio"):  # meant for async tasks
+        for key, properties in NODE_KEYS.items():
+            # On the asyncio pool, a time limit is meant for async tasks.
+            if (
+                node.get(key) is not None
+                and pool in POOLS
+                and pool not in (*properties.enforced_by, "asyncio")
+            ):
                 yield (*path, key), _no_effect(pool, key)
         if node.get("soft_time_limit") is not None and profiles_of(written.raw, node) == ["throughput"]:
             yield (
@@ -109,8 +119,9 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
 
 
 def _no_effect(pool: str, key: str) -> str:
-    if key == "soft_time_limit":
-        return f"has no effect with the {pool} pool; only prefork enforces it for plain functions"
+    if key != "time_limit":
+        pools = " or ".join(NODE_KEYS[key].enforced_by)
+        return f"has no effect with the {pool} pool; only {pools} enforces it for plain functions"
     return (
         f"is not enforced by the {pool} pool (only by prefork and gevent), so a hung task keeps its slot."
         " It still determines the broker's consumer_timeout"
@@ -256,9 +267,10 @@ def _profiles_agree(written: RawSettings) -> Iterator[Finding]:
 def _options_suit_the_pool(written: RawSettings) -> Iterator[Finding]:
     for path, node in written.nodes():
         pool = _pool(node)
-        for key in _PREFORK_ONLY:
-            if pool != "prefork" and node.get(key) is not None:
-                yield (*path, key), f"requires the prefork pool, but this node uses {pool}"
+        for key in keys_refused_by(pool):
+            if node.get(key) is not None:
+                pools = " or ".join(NODE_KEYS[key].pools)
+                yield (*path, key), f"requires the {pools} pool, but this node uses {pool}"
         if pool == "solo" and node.get("concurrency", "auto") not in ("auto", 1):
             yield (*path, "concurrency"), "must be 1 or auto: the solo pool runs one task at a time"
         if pool in {"threads", "asyncio"} and isinstance(node.get("concurrency"), dict):
@@ -309,7 +321,6 @@ _ONLY_WITH: Final[frozendict[str, dict[str, str]]] = frozendict(
         },
     }
 )
-_NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max", "devices", "unit_settings")
 
 
 def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
@@ -319,8 +330,12 @@ def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
             if key in written.raw and backend in get_args(Backend) and backend != needed:
                 yield (key,), f"only works with service_backend: {needed}; {instead}"
     for path, node in written.nodes():
-        for key in _NODE_ONLY_WITH_SYSTEMD:
-            if node.get(key) is not None and backend in {"supervisor", "compose"}:
+        for key, properties in NODE_KEYS.items():
+            if (
+                properties.needs_systemd
+                and node.get(key) is not None
+                and backend in {"supervisor", "compose"}
+            ):
                 yield (*path, key), "only works with service_backend: systemd"
         if not isinstance(node.get("concurrency"), dict):
             continue
@@ -330,15 +345,6 @@ def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
             yield (*path, "concurrency"), "nodes cannot be resized with celery_settings: stock; use a number"
 
 
-#: Keys that cannot apply to an external node -> what to do instead.
-_NOT_EXTERNAL: Final = {
-    "hosts": "it runs on no host of the inventory",
-    "secrets": "an export has no secrets of the app, so set them where the node is started",
-    **dict.fromkeys(
-        ("writable", "stop_first", "devices", "unit_settings"), "set this where the node is started"
-    ),
-    **dict.fromkeys(("cpu_affinity", "cpu_quota", "memory_max"), "limit the node's container instead"),
-}
 #: Keys that need a host that runs the app.
 _OF_RELEASES: Final = (
     *("app_source", "dependency_groups", "dependency_files", "exclude_packages", "dependency_overrides"),
@@ -402,12 +408,13 @@ def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
     if is_compose and written.raw.get("external_scheduler"):
         yield ("external_scheduler",), "does not work with service_backend: compose"
     for path, node in written.nodes():
+        keys = {key: properties for key, properties in NODE_KEYS.items() if key in node}
         if not node.get("external"):
-            for key in node.keys() & {"scale_to_zero", "grace_period"}:
+            for key in (key for key in keys if keys[key].needs_external):
                 yield (*path, key), "requires `external: true`"
             continue
-        for key in node.keys() & _NOT_EXTERNAL:
-            yield (*path, key), f"does not apply to an external node: {_NOT_EXTERNAL[key]}"
+        for key in (key for key in keys if keys[key].if_external):
+            yield (*path, key), f"does not apply to an external node: {keys[key].if_external}"
         if node.get("name") == "scheduler":
             yield (*path, "name"), "'scheduler' is reserved for the external scheduler: choose another name"
         if is_compose:

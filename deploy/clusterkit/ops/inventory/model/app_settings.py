@@ -5,8 +5,9 @@ from typing import Any, Final, Literal
 from pydantic import Field, NonNegativeInt, PositiveInt
 
 from clusterkit.ops.inventory.model.fields import Size
+from clusterkit.ops.inventory.model.workers import keys_refused_by
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime.release.checks.review import PREFORK_KEYS, batch
+from clusterkit.runtime.release.checks.review import batch
 lazy from clusterkit.ops.inventory.model.workers import WorkerNode
 
 #: In the state directory: the `AppSettings` of the last deployments, as a JSON list, oldest first.
@@ -43,8 +44,9 @@ class AppSettings(Model):
         ):
             merged["pool"] = omitted["pool"]  # the app's pool cannot have the inventory's concurrency
         pool = merged.get("pool", node.pool)
-        unused = {*(PREFORK_KEYS if pool != "prefork" else ()), *(["concurrency"] if pool == "solo" else ())}
-        merged |= {key: None if key in PREFORK_KEYS else "auto" for key in unused & merged.keys()}
+        merged |= {key: None for key in keys_refused_by(pool) if key in merged}
+        if pool == "solo" and "concurrency" in merged:
+            merged["concurrency"] = "auto"
         if "prefetch_multiplier" in merged:
             needed = batch(self.batched, node.queues, default_queue)
             merged["prefetch_multiplier"] = max(merged["prefetch_multiplier"], needed)

@@ -1,6 +1,7 @@
 """Inventory models for queues, their tuning presets (profiles) and the worker nodes that consume them."""
 
 import re
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
@@ -13,7 +14,7 @@ from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Di
 from clusterkit.ops.inventory.model.server_settings import UnitSettings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
-from clusterkit.runtime.core.config.profiles import LONG_TASK, PROFILES
+from clusterkit.runtime.core.config.profiles import ENFORCING_POOLS, LONG_TASK, PROFILES
 
 Pool = Literal["prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]
 POOLS: Final[tuple[Pool, ...]] = get_args(Pool)
@@ -124,108 +125,155 @@ _WATCHDOG_TIMEOUTS: Final = dict.fromkeys(POOLS, 120) | {"prefork": 40, "solo": 
 _NVIDIA_CONTROL: Final = ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools")
 
 
+@dataclass(frozen=True, kw_only=True)
+class NodeKey:
+    """The properties of a key of a worker node. Each field of `WorkerNode` has them in its annotation.
+
+    Attributes:
+        is_restored: Whether a rollback restores the value. It restores `environment` by variable instead.
+        pools: The pools that accept the key. On another pool, it is an error.
+        enforced_by: The pools that apply the key to plain functions. On another pool, it causes a warning.
+        needs_systemd: Whether the other service managers refuse the key.
+        needs_external: Whether only an external node accepts the key.
+        if_external: What to do instead, if an external node refuses the key.
+    """
+
+    is_restored: bool
+    pools: tuple[str, ...] = POOLS
+    enforced_by: tuple[str, ...] = POOLS
+    needs_systemd: bool = False
+    needs_external: bool = False
+    if_external: str = ""
+
+
+_KEPT: Final = NodeKey(is_restored=False)
+_RESTORED: Final = NodeKey(is_restored=True)
+_PREFORK_LIMIT: Final = replace(_RESTORED, pools=("prefork",))
+_HARD_LIMIT: Final = replace(_RESTORED, enforced_by=ENFORCING_POOLS["time_limit"])
+_SOFT_LIMIT: Final = replace(_RESTORED, enforced_by=ENFORCING_POOLS["soft_time_limit"])
+_EXTERNAL: Final = replace(_KEPT, needs_external=True)
+_PLACEMENT: Final = replace(_KEPT, if_external="it runs on no host of the inventory")
+_SECRETS: Final = replace(
+    _KEPT, if_external="an export has no secrets of the app, so set them where the node is started"
+)
+_ON_HOSTS: Final = replace(_KEPT, if_external="set this where the node is started")
+_UNIT_OPTION: Final = replace(_ON_HOSTS, needs_systemd=True)
+_UNIT_LIMIT: Final = replace(_RESTORED, needs_systemd=True, if_external="limit the node's container instead")
+
+
 class WorkerNode(Model):
     """An entry of `worker_nodes`: a Celery worker that runs on one or more hosts, or outside them."""
 
-    name: Name
+    name: Annotated[Name, _KEPT]
     """Node name. The Celery node name is `name@host`."""
 
-    pool: Pool = "prefork"
+    pool: Annotated[Pool, _RESTORED] = "prefork"
     """Celery execution pool: `prefork` (processes), `threads`, `asyncio` (many `async def` tasks on one event
     loop), `gevent` (greenlets), `eventlet` ([provisional](../howto/pools.md#eventlet)) or `solo` (one task at
     a time, in the main process)."""
 
-    queues: Names = Field(default=(), min_length=1)
+    queues: Annotated[Names, _KEPT] = Field(default=(), min_length=1)
     """Queues to consume from. Each must be defined in the top-level `queues`, if any. Default: all."""
 
-    concurrency: Concurrency = "auto"
+    concurrency: Annotated[Concurrency, _KEPT] = "auto"
     """Number of concurrent tasks (slots) on each host. `auto` means one per core for prefork, five per core
     for threads and 100 for asyncio, gevent and eventlet, regardless of memory. The solo pool always has one.
     With limits such as `{min: 2, max: 16, target_wait: 5}`, the node adjusts its own concurrency."""
 
-    hosts: Names = Field(default=(), min_length=1)
+    hosts: Annotated[Names, _PLACEMENT] = Field(default=(), min_length=1)
     """Hosts to run the node on, from the `workers` group. Default: all of them."""
 
-    external: bool = False
+    external: Annotated[bool, _KEPT] = False
     """The node runs on no host of the inventory: Docker, Kubernetes or systemd starts any number of replicas
     from the files that `clusterkit worker export NAME` writes."""
 
-    scale_to_zero: bool = False
+    scale_to_zero: Annotated[bool, _EXTERNAL] = False
     """Allow an external node to have no replica. Its tasks then wait, and the cluster counts as healthy."""
 
-    grace_period: int = Field(default=30, ge=5)
+    grace_period: Annotated[int, _EXTERNAL] = Field(default=30, ge=5)
     """Seconds between the SIGTERM and the SIGKILL that stop a replica of an external node. Tasks that do not
     finish in time are requeued."""
 
-    prefetch_multiplier: int = Field(default=1, ge=1)
+    prefetch_multiplier: Annotated[int, _RESTORED] = Field(default=1, ge=1)
     """Number of messages to prefetch per slot, including that of the running task. Default: 1, or 60 if the
     node's queues have the `throughput` profile. If the value is 1, a prefork node raises its prefetch
     automatically while tasks are short, except with the `long-tasks` profile."""
 
-    max_wait: float | None = Field(default=None, ge=0.02, le=1)
+    max_wait: Annotated[float | None, _PREFORK_LIMIT] = Field(default=None, ge=0.02, le=1)
     """Maximum time, in seconds (0.02 to 1), that a prefetched task waits behind a long task before it is
     moved to another process or node. Each process prefetches as many tasks as it can run in this time. Lower
     values spread tasks more evenly; higher values save broker round trips. Prefork only. Default: 0.1."""
 
-    time_limit: int | None = Field(default=None, ge=1)
+    time_limit: Annotated[int | None, _HARD_LIMIT] = Field(default=None, ge=1)
     """Hard time limit per task, in seconds. Only prefork and gevent enforce it for every task; the other
     pools enforce it for `async def` tasks. RabbitMQ's `consumer_timeout` is derived from this limit, and is
     three weeks without one. Default: no limit (60 with the `throughput` profile, 86400 with `long-tasks`)."""
 
-    soft_time_limit: int | None = Field(default=None, ge=1)
+    soft_time_limit: Annotated[int | None, _SOFT_LIMIT] = Field(default=None, ge=1)
     """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
     than `time_limit`. Only prefork enforces it for every task; other pools cancel `async def` tasks."""
 
-    watchdog_timeout: int | None = Field(default=None, ge=20, le=3_600)
+    watchdog_timeout: Annotated[int | None, _RESTORED] = Field(default=None, ge=20, le=3_600)
     """Seconds for which the node's main process may be frozen, as by C code that holds the GIL, before it is
     restarted. The tasks of a lost host are redelivered after 1 to 1.5 times as long, except with solo.
     Default: 40 for prefork, no limit for solo, and 120 for the other pools."""
 
-    task_events: bool = True
+    task_events: Annotated[bool, _KEPT] = True
     """Send task events, which Flower and `clusterkit worker tune` need. Turning them off speeds up short
     tasks; Flower still lists the node, and metrics still count every task."""
 
-    max_tasks_per_child: int | None = Field(default=None, ge=1)
+    max_tasks_per_child: Annotated[int | None, _PREFORK_LIMIT] = Field(default=None, ge=1)
     """Replace a pool process after this many tasks, to contain a leak. Prefork only. Default: no limit."""
 
-    max_memory_per_child: Size | None = None
+    max_memory_per_child: Annotated[Size | None, _PREFORK_LIMIT] = None
     """Replace a pool process between tasks if the process's resident memory (RSS, including the app) exceeds
     this size, such as `512M`. Prefork only."""
 
-    cpu_affinity: CpuList | None = None
+    cpu_affinity: Annotated[CpuList | None, replace(_UNIT_LIMIT, is_restored=False)] = None
     """CPU cores the node may use, such as `0-3` or `0,2`. `concurrency: auto` counts only these cores.
     Requires systemd."""
 
-    cpu_quota: CpuQuota | None = None
+    cpu_quota: Annotated[CpuQuota | None, _UNIT_LIMIT] = None
     """CPU time limit of the node, as a percentage of one core. With `200%`, `concurrency: auto` counts two
     cores. Requires systemd."""
 
-    memory_max: Size | None = None
+    memory_max: Annotated[Size | None, _UNIT_LIMIT] = None
     """Memory limit of the whole node, such as `2G`. If the node exceeds the limit, the kernel kills one of
     its processes, and that process's task is redelivered. Requires systemd."""
 
-    devices: Devices = ()
+    devices: Annotated[Devices, _UNIT_OPTION] = ()
     """Character devices that the node may open, such as `[/dev/nvidia0, /dev/nvidia1]`. An NVIDIA GPU brings
     its control devices. With prefork, each process gets one GPU in `CUDA_VISIBLE_DEVICES`, and `concurrency:
     auto` means one process per GPU. Requires systemd."""
 
-    unit_settings: UnitSettings = Field(default={})
+    unit_settings: Annotated[UnitSettings, _UNIT_OPTION] = Field(default={})
     """[Your own settings](../howto/brokers.md#change-the-servers-settings) for the section `[Service]` of the
     node's unit, such as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
 
-    stop_first: bool | None = None
+    stop_first: Annotated[bool | None, _ON_HOSTS] = None
     """[Stop the old node](../howto/release.md#stop-the-old-node-first) before its replacement starts. The
     node consumes nothing on that host meanwhile, and the canary check cannot compare it with the old release.
     By default, this happens if the app has a bootstep, or receives a node's start or stop signals."""
 
-    environment: Environment = Field(default={})
+    environment: Annotated[Environment, _KEPT] = Field(default={})
     """Environment variables for this node only. They override the top-level `environment`."""
 
-    secrets: SecretSources = Field(default={})
+    secrets: Annotated[SecretSources, _SECRETS] = Field(default={})
     """Secret environment variables for this node only. They override the top-level `secrets`."""
 
-    writable: Directories = ()
+    writable: Annotated[Directories, _ON_HOSTS] = ()
     """Directories this node may write to, in addition to the top-level `writable`."""
+
+    @property
+    def refused_keys(self) -> list[str]:
+        """The keys that this node's pool does not accept."""
+        return keys_refused_by(self.pool)
+
+    @property
+    def ignored_keys(self) -> list[str]:
+        """The keys that this node's pool does not accept, or does not apply to plain functions."""
+        unenforced = [name for name, key in NODE_KEYS.items() if self.pool not in key.enforced_by]
+        return [*unenforced, *sorted(self.refused_keys)]
 
     @property
     def auto_concurrency(self) -> AutoConcurrency:
@@ -284,6 +332,22 @@ class WorkerNode(Model):
             return self.concurrency.max
         cores = min(cores, self.max_cores or cores)
         return self.auto_concurrency.on(cores) if self.concurrency == "auto" else self.concurrency
+
+
+def _properties(name: str) -> NodeKey:
+    for item in WorkerNode.model_fields[name].metadata:
+        if isinstance(item, NodeKey):
+            return item
+    raise TypeError(f"the annotation of WorkerNode.{name} needs a NodeKey")
+
+
+#: The properties of each key of a worker node.
+NODE_KEYS: Final = frozendict({name: _properties(name) for name in WorkerNode.model_fields})
+
+
+def keys_refused_by(pool: str) -> list[str]:
+    """Return the keys that a node with ``pool`` cannot have. ``pool`` may be invalid."""
+    return [name for name, key in NODE_KEYS.items() if key.pools != POOLS and pool not in key.pools]
 
 
 def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:

@@ -15,17 +15,14 @@ lazy from collections.abc import Collection, Iterator, Mapping
 
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.app_settings import AppSettings
-from clusterkit.ops.inventory.model.workers import Sizes, WorkerNode
+from clusterkit.ops.inventory.model.workers import NODE_KEYS, Sizes, WorkerNode
 from clusterkit.ops.state.credentials import cached_files, keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.records.releases import Record
 lazy from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 
 #: The keys of a worker node that a rollback restores, besides `environment`.
-NODE_KEYS: Final = (
-    *("pool", "prefetch_multiplier", "max_wait", "time_limit", "soft_time_limit", "watchdog_timeout"),
-    *("max_tasks_per_child", "max_memory_per_child", "cpu_quota", "memory_max"),
-)
+_RESTORED_KEYS: Final = tuple(name for name, key in NODE_KEYS.items() if key.is_restored)
 #: The top-level keys that the build or this module covers.
 _OF_A_RELEASE: Final = {
     *("app_source", "dependency_groups", "dependency_files", "exclude_packages", "dependency_overrides"),
@@ -69,7 +66,7 @@ class Configuration:
         for node in (node for node in cluster.worker_nodes if not node.external):
             omitted, values = cluster.omitted.get(node.name, {}), node.model_dump(mode="json")
             scopes[node.name] = Scope(
-                {key: values[key] for key in NODE_KEYS if key not in omitted},
+                {key: values[key] for key in _RESTORED_KEYS if key not in omitted},
                 dict(node.environment),
                 sorted({*hidden, *node.secrets}),
                 node.pool,
@@ -126,7 +123,7 @@ def _node_settings(
     scope: Scope, node: WorkerNode, omitted: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the values that restore ``node``, and its new entry of `Cluster.omitted`."""
-    keys, written = list(NODE_KEYS), dict(scope.settings)
+    keys, written = list(_RESTORED_KEYS), dict(scope.settings)
     if scope.pool != node.pool:  # or a prefork node would fork once for each greenlet of a gevent node
         keys.append("concurrency")
         if size := scope.concurrency:
@@ -155,7 +152,7 @@ def _others(cluster: Cluster) -> Iterator[tuple[str, object]]:
     for node in cluster.worker_nodes:
         yield f"worker_nodes.{node.name}", node.external
         # A drain changes `hosts`, and the app may choose the concurrency.
-        skipped = {*NODE_KEYS, "environment", "secrets", "hosts", *cluster.omitted.get(node.name, {})}
+        skipped = {*_RESTORED_KEYS, "environment", "secrets", "hosts", *cluster.omitted.get(node.name, {})}
         for key, value in node.model_dump(mode="json", exclude=skipped, exclude_defaults=True).items():
             if key != "name":
                 yield f"worker_nodes.{node.name}.{key}", value

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.node_file import AutoConcurrency, NodeSettings
     from clusterkit.runtime.release.checks.findings import Cluster
 
-PREFORK_KEYS: Final = frozenset({"max_tasks_per_child", "max_memory_per_child"})
 #: An external node's `accepted_findings`, separated by spaces. In the cluster file, a change would restart
 #: every service.
 ACCEPTED_VARIABLE: Final = "CLUSTERKIT_ACCEPTED_FINDINGS"
@@ -31,7 +30,11 @@ def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -
         slots = auto["per_core"] + auto["plus"]
     return SimpleNamespace(
         **vars(file),
-        worker_nodes=[SimpleNamespace(**settings, concurrency_on=lambda _: slots)] if settings else [],
+        worker_nodes=[
+            SimpleNamespace(**settings, refused_keys=(), ignored_keys=(), concurrency_on=lambda _: slots)
+        ]
+        if settings
+        else [],
         omitted={},
         derivation=None,
         service_backend="external",

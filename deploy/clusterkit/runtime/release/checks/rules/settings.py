@@ -9,7 +9,6 @@ from clusterkit.runtime.core.config.celery_settings import MAPPED, OF_BACKEND, O
 from clusterkit.runtime.core.config.profiles import PROFILES, Name
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Harm, rule
-from clusterkit.runtime.release.checks.review import PREFORK_KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,8 +32,6 @@ _LOCAL_BACKENDS: Final = ("db+sqlite", "file", "cache", "django-cache")
 #: Every app sets these, so they come last.
 _CONNECTION: Final = ("broker_", "redis_", "result_backend", "redbeat_redis_")
 _INVENTORY: Final = "the inventory has precedence"
-#: The keys of a node that the threads and solo pools do not enforce.
-_NEED_PREFORK: Final = ("time_limit", "soft_time_limit", *sorted(PREFORK_KEYS), "max_wait")
 
 
 def _overrides(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
@@ -162,9 +159,9 @@ def pool_ignores_keys(cluster: Cluster, _: Manifest) -> Iterator[str]:
     """The node has no `pool`, so the app's `worker_pool` applies."""
     for node in cluster.worker_nodes:
         omitted = cluster.omitted.get(node.name, {})
-        if node.pool == "prefork" or "pool" not in omitted:
+        if "pool" not in omitted:
             continue
-        if keys := [key for key in _NEED_PREFORK if getattr(node, key) and key not in omitted]:
+        if keys := [key for key in node.ignored_keys if getattr(node, key) and key not in omitted]:
             yield f"{node.name} ({node.pool}): {', '.join(keys)}"
 
 
@@ -212,7 +209,7 @@ def _mapped(cluster: Cluster, own: dict[str, Any], name: str, value: str) -> tup
         node
         for node in cluster.worker_nodes
         if getattr(node, key) != wanted
-        and (key not in PREFORK_KEYS or node.pool == "prefork")
+        and key not in node.refused_keys
         and not (key == "concurrency" and (node.pool == "solo" or value == "None"))
     ]
     if all(key not in cluster.omitted.get(node.name, {}) for node in nodes) or (wanted and key == "pool"):
