@@ -1,4 +1,4 @@
-"""Reads the names and fields that older results, pickles and exports of external nodes contain."""
+"""Reads the class names that older results and pickles contain."""
 
 from __future__ import annotations
 
@@ -39,13 +39,3 @@ def register_class_names() -> None:
     """Register the module names of `CLASSES` in ``sys.modules``, where Celery and pickle look first."""
     for name in CLASSES:
         sys.modules[_PACKAGE + name] = _StoredModule(_PACKAGE + name)
-
-
-def of_node_file(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the ``fields`` of an export's node.json as `NodeFile` takes them."""
-    current = {name: value for name, value in fields.items() if (name, value) != ("outbox", "")}
-    variables = current["environment"]
-    if pool := variables.get("CELERY_CUSTOM_WORKER_POOL"):
-        pool = pool.replace(f"{_PACKAGE}_worker.", f"{_PACKAGE}worker.")
-        current["environment"] = variables | {"CELERY_CUSTOM_WORKER_POOL": pool}
-    return current

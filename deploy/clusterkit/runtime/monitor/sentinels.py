@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redis.exceptions import NoPermissionError, RedisError
+from redis.exceptions import RedisError
 from redis.sentinel import SentinelConnectionPool
 
 from clusterkit.runtime.monitor.catalogue.store_servers import Failover
@@ -54,7 +54,5 @@ def _ask(name: str, sentinel: Any) -> tuple[str, list[str]]:
             if replica["master-link-status"] == "ok"
             and not (replica["slave-priority"] or replica["is_sdown"])
         ]
-    except NoPermissionError:  # unknown, until `cluster up` has updated the ACLs
-        return "", []
     except RedisError as error:
         return f"a request failed ({error})", []

@@ -135,7 +135,7 @@ def _prepare() -> tuple[str, NodeFile | None]:
 
 def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
     """Read the export in the variable's ``value`` or else in ``folder``, and point to its cluster file."""
-    from clusterkit.runtime.contract import migrations, node_file  # noqa: PLC0415 - hosts start 10 ms sooner
+    from clusterkit.runtime.contract import node_file  # noqa: PLC0415 - hosts start 10 ms sooner
 
     names = (node_file.NODE_FILE, node_file.CLUSTER_FILE)
     files = (
@@ -153,7 +153,7 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
         else:
             (folder / cluster[key]).read_bytes()  # or the node would retry its connection forever
     os.environ[_CONFIG] = _in_memory("cluster", json.dumps(cluster)) if value else str(folder / names[1])
-    node = node_file.NodeFile(**migrations.of_node_file(settings))
+    node = node_file.NodeFile(**settings)
     os.environ[node_file.DIGEST_VARIABLE] = node.digest()
     return cluster["role"], node
 

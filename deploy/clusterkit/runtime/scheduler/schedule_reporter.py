@@ -219,7 +219,7 @@ class Reporter:
     def _describe(self, entry: Any) -> dict[str, Any]:
         app, before = self._scheduler.app, self._reported.get(entry.name, {})
         records = []
-        with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
+        with contextlib.suppress(Exception):  # the report is still useful without the latest runs
             records = periodic_runs.read(self._store, text(str(entry.name)))
         run, count = self._runs.get(entry.name, _NO_RUN), getattr(entry, "total_run_count", 0)
         self._update_outcome(run, records)

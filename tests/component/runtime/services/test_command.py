@@ -141,14 +141,6 @@ def test_refuses_to_start_with_a_clear_error(
     assert "Traceback" not in errors
 
 
-@pytest.mark.parametrize(("outbox", "code"), [("", 0), ("django", 2)])
-def test_runs_an_old_export_unless_it_has_an_outbox(export: Export, outbox: str, code: int) -> None:
-    files = export.files()
-    files["node.json"] = json.dumps(json.loads(files["node.json"]) | {"outbox": outbox})
-    _, errors = export.run(code=code, CLUSTERKIT_CONFIG="", CLUSTERKIT_EXPORT=node_file.packed(files))
-    assert ("outbox" in errors) == bool(outbox)
-
-
 def test_a_hung_main_process_is_not_alive(export: Export) -> None:
     (export.folder / "celery").write_text(
         "import signal\nfrom clusterkit.runtime.util.probes import status\n"

@@ -42,11 +42,3 @@ def test_a_producer_reads_an_old_pickle_without_having_imported_its_module():
 
 def test_new_results_name_the_current_module():
     assert b"clusterkit.runtime.worker.settle.failures" in pickle.dumps(TaskExitedError("exit"))
-
-
-def test_an_old_export_gets_the_current_asyncio_pool():
-    pool = "clusterkit.runtime.{}.execute.asyncio_pool:TaskPool"
-    old = {"outbox": "", "environment": {"CELERY_CUSTOM_WORKER_POOL": pool.format("_worker"), "A": "b"}}
-    assert migrations.of_node_file(old) == {
-        "environment": {"CELERY_CUSTOM_WORKER_POOL": pool.format("worker"), "A": "b"}
-    }

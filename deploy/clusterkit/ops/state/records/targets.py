@@ -10,7 +10,7 @@ rollback counts from its start, so that no failure leads back to the release tha
 | An unfinished release | The target | The source, unless pinned | The source |
 | An unfinished rollback | Resumes | Resumes | The source |
 
-Storing each entry's parent instead would leave the entries that have none without a way back.
+The lineage is computed instead of stored, so that it also exists for histories that older versions wrote.
 """
 
 from dataclasses import dataclass, replace

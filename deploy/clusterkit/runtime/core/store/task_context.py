@@ -50,7 +50,7 @@ from clusterkit.runtime.contract.workflow import ERRBACKS
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-#: The field of the stand-in's first argument that holds `TaskContext.encoded`. 1.0.0rc3 passes it on unread.
+#: The field of the stand-in's first argument that holds `TaskContext.encoded`. Older records lack it.
 FIELD: Final = "clusterkit_context"
 #: The fields of a task's request that its errbacks get, besides the app's headers.
 FIELDS: Final = (
