@@ -93,6 +93,15 @@ def test_variant_changes_only_the_pool_of_the_io_node(pool: str, cluster: Cluste
     assert changed == [("io", pool)]
 
 
+def test_variant_drops_the_keys_that_its_pool_refuses(cluster: Cluster) -> None:
+    keys = {"pool": "prefork", "max_wait": 0.5, "max_tasks_per_child": 9, "time_limit": 7}
+    io = next(node for node in cluster.worker_nodes if node.name == "io").model_copy(update=keys)
+    [node] = composeplan.project(
+        cluster.model_copy(update={"worker_nodes": (io,)}), ["threads"]
+    ).cluster.worker_nodes
+    assert (node.max_wait, node.max_tasks_per_child, node.time_limit) == (None, None, 7)
+
+
 def test_three_brokers_are_known_to_clients_and_services(cluster: Cluster, passwords: Secrets) -> None:
     project = composeplan.project(cluster, [], 3)
     assert project.cluster.group("brokers") == ("broker1", "broker2", "broker3")
