@@ -143,7 +143,11 @@ class Worker(Node):
             consumer.acks, consumer.qos_global = wire.Acks(consumer.call_soon), False
             channel.callbacks = {"tasks": print}
             wire.Splitter(
-                consumer.task_consumer, consumer.acks, self.batches.short_task, self.batches.submit, ()
+                consumer.task_consumer,
+                consumer.acks,
+                self.batches.short_task,
+                self.batches.submit_unparsed,
+                (),
             )
 
             def deliver(names: str) -> None:
@@ -219,7 +223,7 @@ class Worker(Node):
 
     @property
     def waiting(self) -> list[str]:
-        return [request.id for request in self.consumer.waiting]
+        return [invocation.id for invocation in self.consumer.waiting]
 
 
 #: The fixture `start_worker`.

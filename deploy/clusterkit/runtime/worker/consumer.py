@@ -72,12 +72,14 @@ if TYPE_CHECKING:
 
     from kombu import Connection
 
+    from clusterkit.runtime.worker.invocation import Invocation
+
 logger = get_logger(__name__)
 
 #: Seconds that a stopping worker waits for the broker to close the event connection.
 CLOSE_TIMEOUT = 2.0
-#: Messages delivered within this many seconds after a timed-out one count as timed out too. They are about
-#: to be, and a busy broker checks late.
+#: Messages delivered within this many seconds after a timed-out one count as timed out too, because a busy
+#: broker checks the consumer timeout late, and their own timeout may have expired by then.
 _TIMEOUT_WINDOW = 5.0
 #: Seconds between removals of cancelled timers.
 _SWEEP_INTERVAL = 10.0
@@ -150,8 +152,8 @@ class Consumer(Lifecycle):
         self.requeue_log = RequeueLog(self.app)
         self.pauses = Pauses(self)
         self.keys = Keys(self)
-        #: The requests and unparsed deliveries that wait in `Slots` or `Batches`, in order.
-        self.waiting: deque[Any] = deque()
+        #: The tasks that wait in `Slots` or `Batches`, in order.
+        self.waiting: deque[Invocation] = deque()
         self.slots = Slots(self) if self.pool.is_green else None
         self.fast_path = FastPath(self, Request)
         self.batches = self._create_batches()
@@ -328,9 +330,9 @@ class Consumer(Lifecycle):
         if (cluster := self.app.conf.get("clusterkit_cluster_file")) and cluster.existing_broker:
             self.task_consumer.max_consumers = CONSUMERS_PER_CHANNEL
         self.task_consumer.on_stopped = self._on_consumer_stopped
-        if self.batches and self.acks:
+        if (batches := self.batches) and self.acks:
             wire.Splitter(
-                self.task_consumer, self.acks, self.batches.short_task, self.batches.submit, state.revoked
+                self.task_consumer, self.acks, batches.short_task, batches.submit_unparsed, state.revoked
             )
         elif (lazy := self.lazy_requests) and self.acks:
             wire.Splitter(self.task_consumer, self.acks, lazy.task_named, lazy.submit, state.revoked)
@@ -398,9 +400,8 @@ class Consumer(Lifecycle):
 
     def unparsed(self) -> list[wire.Delivery]:
         """Return the prefetched messages that are not parsed yet. ``reserved_requests`` omits them."""
-        return (
-            [each for each in self.batches.requests() if type(each) is wire.Delivery] if self.batches else []
-        )
+        invocations = self.batches.invocations() if self.batches else ()
+        return [invocation.delivery for invocation in invocations if invocation.delivery]
 
     def withdraw(self) -> list[Any]:
         """Remove all prefetched tasks from the worker's in-memory queues, so that none of them starts.

@@ -64,7 +64,8 @@ class LazyRequests:
     def submit(self, *deliveries: Delivery) -> None:
         """Report ``deliveries`` as received, and queue them for the pool. Celery handles the unusual ones."""
         consumer = self._consumer
-        shared = fast_path.shared_state(consumer.task_consumer.accept, consumer.event_dispatcher, deliveries)
+        accept, events = consumer.task_consumer.accept, consumer.event_dispatcher
+        shared = fast_path.shared_state(accept, events, deliveries, len(deliveries))
         calls = fast_path.parse(shared, [fast_path.job_of(delivery) for delivery in deliveries])
         for delivery, call in zip(deliveries, calls, strict=True):
             if call is None:
@@ -72,8 +73,8 @@ class LazyRequests:
                 continue
             request, run = object.__new__(LazyRequest), _Run(consumer, delivery, call)
             object.__setattr__(request, "lazy_run", run)
-            if call.events:
-                run.send(call.events[0])
+            if call.received_event:
+                run.send(call.received_event)
             state.task_reserved(request)
             self._dispatch(request)
 
@@ -143,18 +144,18 @@ class _Run:
         state.task_accepted(request)
         counters.started(self.type, call.attempt.waited, redelivered=False)
         counters.sent_by(self._sender, self.type, "started")
-        if call.events:
-            self.send(fast_path.started_event(call.events, self.time_start))
+        if call.received_event:
+            self.send(fast_path.started_event(call.started_prefix, self.time_start))
 
     def _finish(self, request: Any, outcome: Any) -> bool:
         """Acknowledge and report a success. Return False, and do nothing, if the request must do that."""
-        is_success = type(outcome) is runs.Result and not outcome[0] and outcome[2] is not None
-        if not (is_success and type(request) is LazyRequest and self._consumer.defer_ack(self._delivery)):
+        runtime = outcome.runtime if type(outcome) is runs.Result else None
+        if runtime is None or not (type(request) is LazyRequest and self._consumer.defer_ack(self._delivery)):
             return False
         state.task_ready(request, successful=True)
         self._consumer.fast_path_count += 1
-        counters.succeeded(self.type, outcome[2])
+        counters.succeeded(self.type, runtime)
         counters.sent_by(self._sender, self.type, "succeeded")
-        if self._call.events:
-            self.send(fast_path.succeeded_event(self._call.ended(outcome, self._call.secrets)))
+        if self._call.received_event:
+            self.send(fast_path.succeeded_event(self._call.summary(outcome, self._call.secrets)))
         return True

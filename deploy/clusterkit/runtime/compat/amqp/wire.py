@@ -283,8 +283,6 @@ class Delivery:
     task: Any
     type: str
     """The task's name, as in Celery's ``Request``."""
-    id: None = None
-    """Always None: the task id is in the headers, which are not parsed yet."""
     is_logged: bool = False
     """Whether it was sent to a pool process, which logs its arrival."""
     _state: str = ""

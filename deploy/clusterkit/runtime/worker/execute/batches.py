@@ -11,8 +11,8 @@ marks the running task as active and queues the rest again. The job is then an o
 task. A batch is stopped when a task runs long, before every control command, and when the job finishes, its
 process dies, the connection is lost or the worker shuts down.
 
-A task waits and runs either as Celery's ``Request`` or as an unparsed `Delivery` (see `fast_path`). While
-other tasks wait, its record may include its unstored result, which `settle.commits` then stores.
+A task waits and runs as an `Invocation`, whose ``Request`` the fast path builds only on demand. While other
+tasks wait, its `Record` may include its unstored result, which `settle.commits` then stores.
 
 Batches change only the schedule, to one that stock Celery could have with more processes. Each process runs
 its tasks in the order of their arrival, and a process that becomes idle takes the oldest unstarted task. So a
@@ -30,13 +30,13 @@ import math
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from celery import bootsteps
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
-from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.worker import prefork, task_log
 from clusterkit.runtime.compat.worker.request import (
     terminates_on_start,
@@ -44,15 +44,19 @@ from clusterkit.runtime.compat.worker.request import (
     was_revoked,
 )
 from clusterkit.runtime.core.config import profiles
+from clusterkit.runtime.worker import records
 from clusterkit.runtime.worker.execute import batch_job, fast_path, runs
+from clusterkit.runtime.worker.invocation import Invocation
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.protocols import Settling
+from clusterkit.runtime.worker.records import Outcome, ParsedJob, Record, Start
 from clusterkit.runtime.worker.settle import commits, requeue
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
-    from clusterkit.runtime.worker.execute.batch_job import Digest, Outcome, Record
+    from clusterkit.runtime.compat.amqp.wire import Delivery
+    from clusterkit.runtime.worker.execute.batch_job import Aggregate
     from clusterkit.runtime.worker.execute.error_boundary import ErrorBoundary
     from clusterkit.runtime.worker.execute.fast_path import FastPath, Totals
     from clusterkit.runtime.worker.node.adaptive_prefetch import Sample
@@ -71,16 +75,13 @@ _MAX_BATCHES: Final = 256
 _MAX_UNREPORTED: Final = 0.5
 
 
-def _job_of(request: Any) -> tuple[Any, ...]:
-    if type(request) is Delivery:
-        return fast_path.job_of(request)
+def _job_of(invocation: Invocation) -> tuple[Any, ...]:
+    if invocation.delivery:
+        return fast_path.job_of(invocation.delivery)
+    request = invocation.request
     # As in Celery, the process decodes the body again: the app may have changed the request's arguments.
     body = request.body, request.content_type, request.content_encoding
-    return request.type, request.id, request.request_dict, *body
-
-
-def _arrival(request: Any) -> int:
-    return int((request if type(request) is Delivery else request.message).delivery_tag)
+    return ParsedJob(request.type, request.id, request.request_dict, *body)
 
 
 @dataclass(eq=False)
@@ -89,24 +90,29 @@ class Batch:
 
     slot: int | None
     """Index of its `Progress`, which the process writes to until the job finishes; None for a single task."""
-    requests: list[Any]
+    unfinished: list[Invocation]
     """The tasks that are not known to have finished, in order."""
-    finished: list[Any] = field(default_factory=list)
+    finished: list[Invocation] = field(default_factory=list)
     """The tasks that have finished and are not settled yet. Their records are in the `Progress`."""
     settled: list[str] = field(default_factory=list)
     """The names of the settled tasks."""
     since: float = math.inf
     """When a process accepted the job, on the monotonic clock."""
-    start: tuple[int, float] | None = None
-    """The process id and the start time of the first of ``requests``, once that task has started."""
+    start: Start | None = None
+    """The start of the `current` task, once it has started."""
 
     @property
-    def is_opaque(self) -> bool:
+    def current(self) -> Invocation:
+        """The earliest task that is not known to have finished."""
+        return self.unfinished[0]
+
+    @property
+    def hides_running_task(self) -> bool:
         """Whether `celery.worker.state` may fail to show which task of this batch is running.
 
         That happens if the batch has several tasks, or if the main process has not decoded its only message.
         """
-        return len(self.requests) > 1 or type(self.requests[0]) is Delivery
+        return len(self.unfinished) > 1 or bool(self.current.delivery)
 
 
 class _Consumer(requeue.Backlog, Settling, Protocol):
@@ -141,7 +147,7 @@ class Batches:
         self._sample, self._on_stall = sample, on_stall
         #: Slots of the pool that were requested and not granted yet.
         self._requested = 0
-        #: Unused indexes into `batch_job.progress`. That of a failed job is reused last: a process that
+        #: Unused indexes into `batch_job.progress`. A failed job's index is reused last: a process that
         #: exceeded its time limit is killed only after its job has finished.
         self._free = deque(range(_MAX_BATCHES))
         #: Task name -> expected duration in seconds.
@@ -164,9 +170,16 @@ class Batches:
         is_short = self._seconds.get(name, math.inf) <= longest
         return self._consumer.fast_path[name] if is_running and is_short else None
 
-    def submit(self, *requests: Any) -> None:
-        """Run each task (a ``Request`` or an unparsed message) as soon as a pool process is idle."""
-        self._waiting.extend(requests)
+    def submit(self, request: Any) -> None:
+        """Run the task of ``request`` as soon as a pool process is idle."""
+        self._enqueue([Invocation(request)])
+
+    def submit_unparsed(self, *deliveries: Delivery) -> None:
+        """Run the tasks of ``deliveries`` on the fast path, as soon as a pool process is idle."""
+        self._enqueue([Invocation(None, delivery) for delivery in deliveries])
+
+    def _enqueue(self, invocations: list[Invocation]) -> None:
+        self._waiting.extend(invocations)
         self._request_slots()
         if self._waiting:
             self._watch_soon()
@@ -174,7 +187,7 @@ class Batches:
     def synchronize(self) -> None:
         """End each batch at its current task, so that `celery.worker.state` shows which tasks are running."""
         # Returning unstarted tasks can start a new batch in an idle process.
-        while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
+        while unsettled := [each for each in self._running.values() if each.finished or each.unfinished[1:]]:
             for batch in unsettled:
                 self._put_back(self._stop(batch))
         for batch in tuple(self._running.values()):
@@ -186,37 +199,32 @@ class Batches:
     def collect(self) -> None:
         """Settle the finished tasks of the running batches, or store their results. The batches go on."""
         for batch in tuple(self._running.values()):
-            if batch.slot is None or not batch.requests[1:]:
+            if batch.slot is None or not batch.unfinished[1:]:
                 continue
             if count := batch_job.progress[batch.slot].collect():
-                batch.finished, batch.requests = batch.requests[:count], batch.requests[count:]
+                batch.finished, batch.unfinished = batch.unfinished[:count], batch.unfinished[count:]
                 self._report_finished(batch)
 
     def parse_waiting(self) -> None:
-        """Parse each raw message (`Delivery`) that waits for a pool process into a Celery ``Request``."""
-        requests, declined = self._parse(self._waiting)
+        """Build the ``Request`` of each waiting task, or pass its message to Celery's usual handler."""
+        parsed, declined = self._parse_all(self._waiting)
         self._waiting.clear()
-        self._waiting.extend(requests)
+        self._waiting.extend(parsed)
         for delivery in declined:
             delivery.dispatch()
 
-    def _parse(self, unstarted: Iterable[Any]) -> tuple[list[Any], list[Delivery]]:
-        """Convert the undecoded messages among the tasks ``unstarted`` into Celery ``Request`` objects.
+    def _parse_all(self, unstarted: Iterable[Invocation]) -> tuple[list[Invocation], list[Delivery]]:
+        """Build the requests of ``unstarted``. Return the tasks that have one, and the others' messages."""
+        invocations = tuple(unstarted)
+        parsed = [invocation for invocation in invocations if self._parse(invocation) is not None]
+        return parsed, [invocation.delivery for invocation in invocations if invocation.delivery]
 
-        Return (all requests, the messages that could not be converted and need Celery's usual handler).
-        """
-        requests = [self._parsed(each) for each in tuple(unstarted)]
-        declined = [each for each in requests if type(each) is Delivery]
-        return [each for each in requests if type(each) is not Delivery], declined
-
-    def _parsed(self, request: Any) -> Any:
-        if type(request) is Delivery:
-            return self._consumer.fast_path.request_of(request) or request
-        return request
+    def _parse(self, invocation: Invocation) -> Any:
+        """Return the request of ``invocation``, or None if its message needs Celery's usual handler."""
+        return invocation.parse(self._consumer.fast_path.request_of)
 
     def _parse_running(self, batch: Batch) -> None:
-        batch.requests[0] = self._parsed(batch.requests[0])
-        self._start(batch.requests[0], batch.start)
+        self._start(self._parse(batch.current), batch.start)
 
     def withdraw(self) -> None:
         """Forget the prefetched tasks that have not started, including those already sent to a pool process.
@@ -226,23 +234,23 @@ class Batches:
         for batch in tuple(self._running.values()):
             self._waiting.extend(self._stop(batch))
             self._parse_running(batch)
-        self._parse(self._waiting)  # a warm shutdown requeues the reserved requests
+        self._parse_all(self._waiting)  # a warm shutdown requeues the reserved requests
         self._waiting.clear()
         if self.commits:
             self.commits.synchronize()
         self._requested = 0
 
-    def requests(self) -> Iterator[Any]:
-        """Yield each task that is not settled, as a `Request` or a raw `Delivery`."""
+    def invocations(self) -> Iterator[Invocation]:
+        """Yield each task that is not settled."""
         yield from self._waiting
         if self.commits:
-            yield from (success.request for success in tuple(self.commits.pending))
+            yield from (success.invocation for success in tuple(self.commits.pending))
         for batch in self._running.values():
-            yield from batch.requests
+            yield from batch.unfinished
 
-    def requests_of(self, job: int) -> list[Any]:
+    def invocations_of(self, job: int) -> list[Invocation]:
         """Return the unfinished tasks of the batch with the pool job id ``job``, or [] for an unknown id."""
-        return self._running[job].requests if job in self._running else []
+        return self._running[job].unfinished if job in self._running else []
 
     def _request_slots(self) -> None:
         slots = self._consumer.controller.semaphore
@@ -259,42 +267,47 @@ class Batches:
             self._consumer.controller.semaphore.release()
         else:
             self._sent = time.monotonic()
-            if type(batch[0]) is not Delivery and self._needs_own_job(batch[0]):
-                self._consumer.boundary.process(batch[0])
+            if (request := batch[0].request) is not None and self._needs_own_job(request):
+                self._consumer.boundary.process(request)
             else:
                 self._send(batch)
         self._request_slots()
 
-    def _hands_over(self, requests: list[Any]) -> bool | None:
-        """Return whether to offer to store the successes of a job, which gains only if a task follows."""
-        # With one process, a program can rely on the order, and learn by any means that a later task runs.
+    def _hands_over(self, invocations: list[Invocation]) -> bool | None:
+        """Return whether the main process stores the successes of a job, or None if it never does.
+
+        That saves time only if the pool process has another task to run meanwhile.
+        """
+        # With one process, an app can assume that a result is stored once the next task has started.
         if not self.commits or self._consumer.controller.semaphore.initial_value == 1:
             return None
         self.commits.listen()
-        return bool(self._waiting or requests[1:]) and not self.commits.is_late
+        return bool(self._waiting or invocations[1:]) and not self.commits.is_late
 
-    def _next_batch(self) -> list[Any]:
-        batch: list[Any] = []
+    def _next_batch(self) -> list[Invocation]:
+        batch: list[Invocation] = []
         # No more than a fair share: the busy processes may become idle long before this one does.
         share = math.ceil(len(self._waiting) / max(self._consumer.controller.semaphore.initial_value, 1))
         size = max(min(self._max_size, share), 1) if self._free else 1
         waiting, default_limit = self._waiting, prefork.inner(self._consumer.pool).timeout
         seconds, expected, task, limit, batch_limit = 0.0, 0.0, None, None, None
         while waiting and len(batch) < size:
-            request = waiting[0]
-            if request.task is not task:
-                task = request.task
-                expected, limit = self._seconds.get(request.type, math.inf), task.time_limit or default_limit
+            invocation = waiting[0]
+            if invocation.task is not task:
+                task = invocation.task
+                expected = self._seconds.get(invocation.name, math.inf)
+                limit = task.time_limit or default_limit
             seconds += expected
-            is_parsed = type(request) is not Delivery
-            # A redelivered task may have crashed a whole node, and would take its batch along again.
+            request = invocation.request
+            is_parsed = request is not None
+            # A redelivered task may have crashed a whole node, and would interrupt its whole batch again.
             alone = is_parsed and (request.delivery_info["redelivered"] or self._needs_own_job(request))
             if batch and (alone or seconds > batch_job.SPAN or limit != batch_limit):
                 break
             waiting.popleft()
             if is_parsed and request.revoked():
                 continue
-            batch.append(request)
+            batch.append(invocation)
             batch_limit = limit
             if alone:
                 break
@@ -310,18 +323,18 @@ class Batches:
             or terminates_on_start(request)
         )
 
-    def _send(self, requests: list[Any]) -> None:
+    def _send(self, invocations: list[Invocation]) -> None:
         job: Any = None
-        batch = Batch(self._free.popleft() if len(requests) > 1 else None, requests)
-        limit = requests[0].task.time_limit or prefork.inner(self._consumer.pool).timeout
+        batch = Batch(self._free.popleft() if len(invocations) > 1 else None, invocations)
+        limit = batch.current.task.time_limit or prefork.inner(self._consumer.pool).timeout
         if batch.slot is not None:
-            batch_job.progress[batch.slot].open(len(requests))
+            batch_job.progress[batch.slot].open(len(invocations))
 
         def accepted(pid: int, time_accepted: float) -> None:
             batch.since = time.monotonic()
-            batch.start = batch.start or (pid, time_accepted)
-            self._start(batch.requests[0], batch.start)
-            if batch.is_opaque:
+            batch.start = batch.start or Start(pid, time_accepted)
+            self._start(batch.current.request, batch.start)
+            if batch.hides_running_task:
                 self._watch_soon()
 
         def conclude() -> int:
@@ -329,35 +342,34 @@ class Batches:
             self._put_back(self._cut(batch))
             return len(batch.settled) + len(batch.finished) + 1
 
-        def finish(outcome: Outcome, record: Record | None = None, digest: Digest | None = None) -> None:
-            self._put_back(self._stop(batch, digest))
+        def finish(outcome: Outcome, last: Record | None = None, aggregate: Aggregate | None = None) -> None:
+            self._put_back(self._stop(batch, aggregate))
             self._running.pop(job, None)
-            self._release(batch, at_once=outcome[0])
-            if record:
-                self._finish(batch.requests[:1], [record])
+            self._release(batch, at_once=not outcome.has_raised)
+            if last:
+                self._finish([batch.current], [last])
             else:
-                self._settle(batch.requests[0], batch.start, outcome)
+                self._settle(batch.current, batch.start, outcome)
             self._fit_prefetch()
 
-        def returned(result: tuple[float, float, Record, Digest | None]) -> None:
-            seconds, waited, record, digest = result
-            finish(record[3], record, digest)
-            self._record_duration([*batch.settled, batch.requests[0].type], seconds, waited)
+        def returned(result: batch_job.Result) -> None:
+            finish(result.last.outcome, result.last, result.aggregate)
+            self._record_duration([*batch.settled, batch.current.name], result.duration, result.store_wait)
 
         shared = None
-        if Delivery in map(type, requests):
+        if deliveries := [invocation.delivery for invocation in invocations if invocation.delivery]:
             accept, events = self._consumer.task_consumer.accept, self._consumer.event_dispatcher
-            shared = fast_path.shared_state(accept, events, requests)
+            shared = fast_path.shared_state(accept, events, deliveries, len(invocations))
         result = self._consumer.boundary.apply_unguarded(
             batch_job.run,
-            args=(batch.slot, [_job_of(each) for each in requests], shared, self._hands_over(requests)),
+            args=(batch.slot, [*map(_job_of, invocations)], shared, self._hands_over(invocations)),
             accept_callback=accepted,
             callback=returned,
-            error_callback=lambda why: finish((False, why, None)),
+            error_callback=lambda error: finish(Outcome(error, has_raised=True)),
             timeout_callback=functools.partial(self._timed_out, batch, limit),
             # No task starts after SPAN, so the last one gets its full time limit.
-            timeout=limit + batch_job.SPAN if limit and len(requests) > 1 else limit,
-            correlation_id=requests[0].id,
+            timeout=limit + batch_job.SPAN if limit and len(invocations) > 1 else limit,
+            correlation_id=invocations[0].id,
         )
         if result is None:  # the pool is closed; the broker requeues the messages when the connection closes
             self._release(batch)
@@ -369,65 +381,74 @@ class Batches:
     def _timed_out(self, batch: Batch, limit: float, *, soft: bool, **_: Any) -> None:
         self._put_back(self._stop(batch))
         self._parse_running(batch)
-        if not batch.is_opaque:
-            self._notify(batch.requests[0], batch.requests[0].on_timeout, soft, limit)
+        if not batch.hides_running_task:
+            request = batch.current.request
+            self._notify(request, request.on_timeout, soft, limit)
 
     def _release(self, batch: Batch, *, at_once: bool = False) -> None:
         if batch.slot is not None:
             (self._free.appendleft if at_once else self._free.append)(batch.slot)
             batch.slot = None
 
-    def _cut(self, batch: Batch) -> list[Any]:
-        if batch.slot is None or len(batch.requests) == 1:
+    def _cut(self, batch: Batch) -> list[Invocation]:
+        """End ``batch`` at its running task, and return the tasks that have not started."""
+        if batch.slot is None or len(batch.unfinished) == 1:
             return []
         # Shorten it first: a cold shutdown's signal handler can re-enter here, and tokens are counted once.
-        requests, batch.requests = batch.requests, batch.requests[:1]
+        invocations, batch.unfinished = batch.unfinished, batch.unfinished[:1]
         count = batch_job.progress[batch.slot].stop()
-        batch.finished = requests[:count]
-        batch.requests = [requests[count]]
-        return requests[count + 1 :]
+        batch.finished = invocations[:count]
+        batch.unfinished = [invocations[count]]
+        return invocations[count + 1 :]
 
-    def _stop(self, batch: Batch, digest: Digest | None = None) -> list[Any]:
+    def _stop(self, batch: Batch, aggregate: Aggregate | None = None) -> list[Invocation]:
+        """Do what `_cut` does, and also settle the finished tasks."""
         unstarted = self._cut(batch)
-        self._report_finished(batch, digest)
+        self._report_finished(batch, aggregate)
         return unstarted
 
-    def _report_finished(self, batch: Batch, digest: Digest | None = None) -> None:
+    def _report_finished(self, batch: Batch, aggregate: Aggregate | None = None) -> None:
         finished, batch.finished = batch.finished, []
         if not finished or batch.slot is None:
             return
-        is_whole = not batch.settled  # the digest covers the whole batch
-        batch.settled += [request.type for request in finished]
-        if digest and is_whole and self._consumer.settle_unparsed(finished, digest[0]):
-            task_log.write([digest[1]])
-            batch.start = digest[2:]
+        is_whole = not batch.settled  # otherwise the aggregate includes tasks that are settled already
+        batch.settled += [invocation.name for invocation in finished]
+        if aggregate and is_whole and self._settle_unparsed(finished, aggregate.totals):
+            task_log.write([aggregate.lines])
+            batch.start = aggregate.next_start
         else:
-            records = batch_job.progress[batch.slot].records(len(finished))
-            self._finish(finished, records)
-            batch.start = records[-1][0], records[-1][2]
-        self._start(batch.requests[0], batch.start)
+            journal = batch_job.progress[batch.slot].records(len(finished))
+            reported = [records.unpacked(*values) for values in journal]
+            self._finish(finished, reported)
+            batch.start = Start(reported[-1].pid, reported[-1].ended)
+        self._start(batch.current.request, batch.start)
 
-    def _finish(self, requests: list[Any], records: list[Record]) -> None:
-        """Settle the finished ``requests``, except those whose results must be stored first."""
-        task_log.write([line for record in records if not record[5] for line in record[4]])
+    def _finish(self, invocations: list[Invocation], reported: list[Record]) -> None:
+        """Settle the finished ``invocations``, except those whose results must be stored first."""
+        task_log.write([line for record in reported if not record.write for line in record.lines])
         unstored = []
-        for request, (pid, started, ended, outcome, lines, write) in zip(requests, records, strict=True):
+        for invocation, record in zip(invocations, reported, strict=True):
+            start, outcome, write = Start(record.pid, record.started), record.outcome, record.write
             if write:
-                unstored.append(commits.Success(request, (pid, started), ended, outcome, lines, write))
+                success = commits.Success(invocation, start, record.ended, outcome, record.lines, write)
+                unstored.append(success)
             else:
-                self._settle(request, (pid, started), outcome)
+                self._settle(invocation, start, outcome)
         if unstored and self.commits:
             self.commits.add(unstored)
 
     def settle_stored(self, successes: list[commits.Success]) -> None:
         """Settle the messages of ``successes`` after their commit."""
         task_log.write([line for success in successes for line in success.lines])
-        plain = {each.request: each.outcome[2] for each in successes if type(each.request) is Delivery}
-        plain = {delivery: summary for delivery, summary in plain.items() if summary}
-        is_bulk = plain and self._consumer.settle_unparsed([*plain], fast_path.total([*plain.values()]))
+        unparsed = {
+            success.invocation: success.outcome.summary
+            for success in successes
+            if success.invocation.delivery and success.outcome.summary
+        }
+        is_bulk = unparsed and self._settle_unparsed(unparsed, fast_path.total([*unparsed.values()]))
         for success in successes:
-            if not (is_bulk and success.request in plain):
-                self._settle(success.request, success.start, success.outcome)
+            if not (is_bulk and success.invocation in unparsed):
+                self._settle(success.invocation, success.start, success.outcome)
         if self._consumer.blueprint.state == bootsteps.RUN:
             self._fit_prefetch()
         if self._sample:
@@ -435,8 +456,7 @@ class Batches:
 
     def show(self, success: commits.Success) -> None:
         """Make the task of a late ``success`` count as running."""
-        request = success.request = self._parsed(success.request)
-        if type(request) is not Delivery:
+        if (request := self._parse(success.invocation)) is not None:
             request.has_returned = True
             self._start(request, success.start)
 
@@ -445,35 +465,38 @@ class Batches:
         if not self._waiting and isinstance(tasks, TaskConsumer) and not tasks.fits:
             resize.update_prefetch_soon(self._consumer)  # or the process would idle until the timer fires
 
-    def _start(self, request: Any, start: tuple[int, float] | None) -> None:
-        if start and type(request) is not Delivery and request.time_start is None:
+    def _start(self, request: Any, start: Start | None) -> None:
+        """Report the start of a task, once, if it has started and has a ``request``."""
+        if start and request is not None and request.time_start is None:
             try:
-                request.on_accepted(*start)
+                request.on_accepted(start.pid, start.time)
             except Exception:
                 logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
 
-    def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> None:
+    def _settle_unparsed(self, invocations: Collection[Invocation], totals: Totals) -> bool:
+        """Acknowledge successes in bulk. Return False, and do nothing, if each needs its request."""
+        deliveries = [invocation.delivery for invocation in invocations if invocation.delivery]
+        return len(deliveries) == len(invocations) and self._consumer.settle_unparsed(deliveries, totals)
+
+    def _settle(self, invocation: Invocation, start: Start | None, outcome: Outcome) -> None:
         """Report a task's outcome, and acknowledge or reject its message."""
-        returned, value, summary = outcome
-        if (
-            summary
-            and type(request) is Delivery
-            and self._consumer.settle_unparsed([request], fast_path.total([summary]))
-        ):
-            return
-        value = runs.unpacked(*value) if summary else value
-        if value is not None:  # otherwise the pool process has declined the message
-            request = self._parsed(request)
-        if type(request) is Delivery:
-            request.dispatch()
+        value, summary = outcome.value, outcome.summary
+        if summary:
+            if invocation.delivery and self._settle_unparsed([invocation], fast_path.total([summary])):
+                return
+            value = runs.unpacked(*value)
+        # Without a value, the pool process has declined the message.
+        request = invocation.request if value is None else self._parse(invocation)
+        if invocation.delivery:
+            invocation.delivery.dispatch()
         elif value is None:
             requeue.requeue(self._consumer, [request])
         else:
             self._start(request, start)
-            # Otherwise it was terminated, or cancelled because the broker redelivers its message.
+            # Skip a task that was terminated, or cancelled because the broker redelivers its message.
             is_settled = request.acknowledged and not request.is_orphan
             if not (is_settled or was_cancelled(request) or was_revoked(request)):
-                self._notify(request, request.on_success if returned else request.on_failure, value)
+                self._notify(request, request.on_failure if outcome.has_raised else request.on_success, value)
 
     def _notify(self, request: Any, callback: Callable[..., Any], *args: Any) -> None:
         try:
@@ -481,14 +504,16 @@ class Batches:
         except self._consumer.boundary.connection_errors as error:  # the read loop sees it too
             logger.warning("cannot settle task %s[%s]: %r", request.name, request.id, error)
 
-    def _put_back(self, requests: list[Any]) -> None:
+    def _put_back(self, unstarted: list[Invocation]) -> None:
+        """Queue the tasks of a stopped batch again in their original order, or requeue them at a stop."""
         if self._consumer.blueprint.state != bootsteps.RUN:
-            requeue.requeue(self._consumer, self._parse(requests)[0])
-        elif requests:
-            last, requests = _arrival(requests[-1]), [*requests]
-            while self._waiting and _arrival(self._waiting[0]) < last:  # from another batch
-                requests.append(self._waiting.popleft())
-            self._waiting.extendleft(sorted(requests, key=_arrival, reverse=True))
+            parsed, _ = self._parse_all(unstarted)
+            requeue.requeue(self._consumer, [invocation.request for invocation in parsed])
+        elif unstarted:
+            last, unstarted = unstarted[-1].delivery_tag, [*unstarted]
+            while self._waiting and self._waiting[0].delivery_tag < last:  # from another batch
+                unstarted.append(self._waiting.popleft())
+            self._waiting.extendleft(sorted(unstarted, key=attrgetter("delivery_tag"), reverse=True))
             self._request_slots()
             self._watch_soon()
 
@@ -514,14 +539,14 @@ class Batches:
         for batch in [each for each in self._running.values() if each.since < latest]:
             self._put_back(self._stop(batch))
             self._parse_running(batch)
-        oldest = next((each.arrived for each in self._waiting if type(each) is Delivery), math.inf)
+        oldest = next((each.delivery.arrived for each in self._waiting if each.delivery), math.inf)
         if oldest < time.monotonic() - _MAX_UNREPORTED:
             self.parse_waiting()
         if self._waiting and self._sent < latest and self._on_stall:
             # In the loop, not in this timer: the hub swallows a timer's errors, so a channel that the broker
             # closes meanwhile would stay without consumers. The loop also reads pending results first.
             self._consumer.call_soon(self._report_stall)
-        if self._waiting or any(batch.is_opaque for batch in self._running.values()):
+        if self._waiting or any(batch.hides_running_task for batch in self._running.values()):
             self._watch_soon()
 
     def _report_stall(self) -> None:

@@ -39,6 +39,7 @@ from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker.execute import hand_over, runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner
 from clusterkit.runtime.worker.receive import validation
+from clusterkit.runtime.worker.records import Outcome, ParsedJob, Summary
 from clusterkit.runtime.worker.settle import deferral, ending
 
 if TYPE_CHECKING:
@@ -53,13 +54,6 @@ _RECHECK_INTERVAL: Final = 1.0
 _resolved: Final = functools.cache(symbol_by_name)
 #: The events of a successful task: received, started and succeeded.
 _EVENTS: Final = 3
-
-#: What completes the events of a success: `Call.events`, the Unix times of its start and its end, its seconds
-#: from publish to start, its CPU time, its memory, its masked result, and its run time.
-Ended = tuple[tuple[str, ...], float, float, float | None, float | None, int | None, str, float]
-#: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
-#: its run time in seconds, the values of its events if it sends any, and `sender_of` its message.
-Summary = tuple[str, str, float | None, float, Ended | None, str | None]
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -192,21 +186,25 @@ class Shared(NamedTuple):
     """The first of the values of the worker's logical clock that are reserved for this batch."""
 
 
-def shared_state(accept: Collection[str] | None, events: Any, batch: Sequence[Any]) -> Shared:
-    """Return the settings that are sent to a pool process along with the task messages in ``batch``.
+def shared_state(
+    accept: Collection[str] | None, events: Any, deliveries: Sequence[wire.Delivery], size: int
+) -> Shared:
+    """Return the settings that are sent to a pool process with a batch of ``size`` tasks.
 
-    The process uses them to decode the messages and create task events. ``accept`` lists the accepted content
-    types. ``events`` is the worker's event dispatcher, whose logical clock is advanced for those events.
+    The process uses them to decode the batch's unparsed ``deliveries``, and to create their events.
+    ``accept`` lists the accepted content types. ``events`` is the worker's event dispatcher, whose logical
+    clock is advanced for those events.
     """
     if not (events and events.enabled and (not events.groups or "task" in events.groups)):
         return Shared(accept, (), "", 0)
-    count = _EVENTS * len(batch)
+    count = _EVENTS * size
     clock = events.clock.adjust(events.clock.value + count) - count
-    return Shared(accept, {each.type for each in batch if each.task.send_events}, events.common_fields, clock)
+    with_events = {delivery.type for delivery in deliveries if delivery.task.send_events}
+    return Shared(accept, with_events, events.common_fields, clock)
 
 
 def job_of(delivery: wire.Delivery) -> tuple[Any, ...]:
-    """Return what `parse` needs of ``delivery``. Only the first such job logs the message's arrival."""
+    """Return the first fields of the `Call` for ``delivery``. Only its first job logs its arrival."""
     is_logged, delivery.is_logged = delivery.is_logged, True
     return delivery.type, delivery.header, delivery.body, delivery.route, delivery.arrived, is_logged
 
@@ -236,10 +234,14 @@ class Call:
     """The fields from which Celery's tracer creates ``task.request``."""
     described: dict[str, Any] | None = None
     """The fields of `task-received`, if the task sends events."""
-    events: tuple[str, ...] = ()
-    """The JSON text of the task's events, up to the values that are known only after it has started."""
+    received_event: str = ""
+    """The event `task-received` as JSON, or "" if the task sends no events."""
+    started_prefix: str = ""
+    """The JSON text of `task-started`, up to the values that are known only after the task has started."""
+    succeeded_prefix: str = ""
+    """The same for `task-succeeded`."""
     secrets: masker.Secrets = masker.NO_SECRETS
-    """Those of the arguments, before the task can change them."""
+    """The secrets in the arguments, which are collected before the task can change them."""
 
     def start(self, now: float) -> None:
         """Record that the task starts at the Unix time ``now``."""
@@ -247,26 +249,38 @@ class Call:
         attempt.started = now
         attempt.waited = None if attempt.sent is None else max(now - attempt.sent, 0.0)
 
-    def ended(self, result: runs.Result, secrets: masker.Secrets) -> Ended:
-        """Return the values for the events of a task that has just succeeded, with ``secrets`` masked."""
-        attempt, usage, text = self.attempt, result.usage, masker.masked(result[1], secrets)
-        started = attempt.started or 0.0
-        return self.events, started, time.time(), attempt.waited, usage.cpu, usage.memory, text, result[2]
+    def summary(self, result: runs.Result, secrets: masker.Secrets) -> Summary:
+        """Return the summary of a task that has just succeeded, with ``secrets`` masked in its result."""
+        _, text, runtime = result
+        headers, attempt, usage = self.headers, self.attempt, result.usage
+        metrics = self.name, headers.get("shadow") or self.name, sender_of(headers), attempt.waited, runtime
+        if not self.received_event:
+            return Summary(*metrics)
+        return Summary(
+            *metrics,
+            self.received_event,
+            self.started_prefix,
+            self.succeeded_prefix,
+            attempt.started or 0.0,
+            time.time(),
+            usage.cpu,
+            usage.memory,
+            masker.masked(text, secrets),
+        )
 
 
-def started_event(events: tuple[str, ...], started: float) -> str:
-    """Return the event `task-started` as JSON. ``events`` is `Call.events`."""
-    return f"{events[1]}{started:.6f}}}"
+def started_event(prefix: str, started: float) -> str:
+    """Return the event `task-started` as JSON. ``prefix`` is `Call.started_prefix`."""
+    return f"{prefix}{started:.6f}}}"
 
 
-def succeeded_event(ended: Ended) -> str:
+def succeeded_event(summary: Summary) -> str:
     """Return the event `task-succeeded` as JSON."""
-    events, started, now, seconds, cpu, memory, result, runtime = ended
-    waited = "" if seconds is None else f',"waited":{seconds:.6f}'
-    used = "" if cpu is None else f',"cpu":{cpu:.6f},"memory":{memory}'
+    waited = "" if summary.waited is None else f',"waited":{summary.waited:.6f}'
+    used = "" if summary.cpu is None else f',"cpu":{summary.cpu:.6f},"memory":{summary.memory}'
     return (
-        f'{events[2]},"started":{started:.6f}{waited}{used}}},"timestamp":{now:.6f},'
-        f'"result":{quoted(result)},"runtime":{runtime}}}'
+        f'{summary.succeeded_prefix},"started":{summary.started:.6f}{waited}{used}}},'
+        f'"timestamp":{summary.ended:.6f},"result":{quoted(summary.result)},"runtime":{summary.runtime}}}'
     )
 
 
@@ -274,13 +288,13 @@ def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
     """Decode the task messages that a pool process was sent, and log them as received.
 
     Return one item per job, in order: a `Call`, or None if the main process must handle the message, for
-    example because it is invalid or has an ETA. A job that is already decoded is returned unchanged.
+    example because it is invalid or has an ETA. A `ParsedJob` is returned unchanged.
     """
     calls: list[Any] = [
-        Call(*job, shared.clock + _EVENTS * position) if isinstance(job[1], bytes) else job  # type: ignore[call-arg]
+        job if type(job) is ParsedJob else Call(*job, shared.clock + _EVENTS * position)  # type: ignore[call-arg]
         for position, job in enumerate(jobs)
     ]
-    # One step for all messages, then the next: this order measured a quarter faster.
+    # Applying each step to all messages before the next step measured a quarter faster.
     for step in (_decode, _load, _validate, _check, _prepare, _describe, _encode):
         for position, call in enumerate(calls):
             try:
@@ -343,11 +357,9 @@ def _encode(call: Call, shared: Shared) -> None:
     attempt, arrived = call.attempt, time.time() - time.monotonic() + call.arrived
     own = _attempt_fields(attempt.node, attempt.release, attempt.retries, attempt.links)
     fields = f'"timestamp":{arrived:.6f},{json.dumps(described)[1:]}'
-    call.events = (
-        f'{common}{call.clock},"type":"task-received",{own}"{State.RECEIVED}"}},{fields}',
-        f'{common}{call.clock + 1},"type":"task-started","timestamp":',
-        f'{common}{call.clock + 2},"type":"task-succeeded",{own}"{State.SUCCESS}"',
-    )
+    call.received_event = f'{common}{call.clock},"type":"task-received",{own}"{State.RECEIVED}"}},{fields}'
+    call.started_prefix = f'{common}{call.clock + 1},"type":"task-started","timestamp":'
+    call.succeeded_prefix = f'{common}{call.clock + 2},"type":"task-succeeded",{own}"{State.SUCCESS}"'
 
 
 @functools.lru_cache
@@ -358,27 +370,20 @@ def _attempt_fields(node: str, release: str, retries: int, links: tuple[Link, ..
     return f'"{FIELD}":{json.dumps(own)[:-1]},"state":'
 
 
-def execute(call: Call) -> tuple[Any, Summary | None]:
-    """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
-
-    The summary holds the task's metrics and events. It is None unless the task succeeded. With a summary,
-    the result is rarely needed, so it is `runs.packed`.
+def execute(call: Call) -> Outcome:
+    """Run a task in a pool process, and return its outcome, which has a summary if the task has succeeded.
 
     Work between two tasks takes up to three times as long as in a loop of its own, so `parse` and `total`
     do as much of it as they can.
     """
-    headers = call.headers
     call.request[masker.Secrets] = call.secrets  # `wrappers` removes it; no header can have this key
     call.start(time.time())
     result = runs.in_pool_process(
-        fast_trace_task, call.name, headers["id"], call.request, call.payload, None, None
+        fast_trace_task, call.name, call.headers["id"], call.request, call.payload, None, None
     )
-    failed, _, seconds = result
-    if failed or seconds is None:
-        return result, None
-    ended = call.ended(result, masker.running.get()) if call.events else None
-    name = headers.get("shadow") or call.name
-    return runs.packed(result), (call.name, name, call.attempt.waited, seconds, ended, sender_of(headers))
+    if result.runtime is None:
+        return Outcome(result)
+    return Outcome(runs.packed(result), call.summary(result, masker.running.get()))
 
 
 class Totals(NamedTuple):
@@ -400,16 +405,18 @@ def total(summaries: list[Summary]) -> Totals:
     durations: dict[str, tuple[Histogram, Histogram]] = {}
     senders: dict[tuple[str, str], int] = {}
     events: list[str] = []
-    for task, name, waited, seconds, ended, sender in summaries:
-        if ended:
-            events += ended[0][0], started_event(*ended[:2]), succeeded_event(ended)
-        if sender is not None:
-            senders[sender, task] = senders.get((sender, task), 0) + 1
-        names[name] = names.get(name, 0) + 1
+    for summary in summaries:
+        task = summary.name
+        if summary.received_event:
+            started = started_event(summary.started_prefix, summary.started)
+            events += summary.received_event, started, succeeded_event(summary)
+        if summary.sender is not None:
+            senders[summary.sender, task] = senders.get((summary.sender, task), 0) + 1
+        names[summary.display_name] = names.get(summary.display_name, 0) + 1
         waits, run_times = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
-        run_times.add(seconds)
-        if waited is not None:
-            waits.add(waited)
+        run_times.add(summary.runtime)
+        if summary.waited is not None:
+            waits.add(summary.waited)
     return Totals(names, durations, ",".join(events), senders)
 
 

@@ -40,6 +40,12 @@ class Result(tuple[Any, ...]):  # noqa: SLOT001 - a tuple cannot have a slot
 
     usage: Usage = Usage()
 
+    @property
+    def runtime(self) -> float | None:
+        """The task's run time in seconds if it has succeeded. None if it has failed, or was skipped."""
+        failed, _, seconds = self
+        return None if failed else seconds
+
     def __reduce__(self) -> tuple[Any, ...]:
         return unpacked, packed(self)
 
@@ -84,16 +90,16 @@ def measured(owns: Literal["process", "thread", ""], trace: Callable[..., Any], 
 def in_pool_process(trace: Callable[..., Any], name: str, *job: Any) -> Any:
     """Run the task ``name`` in a prefork process. Return an object that is unpickled as its `Result`."""
     result = measured("process", trace, name, *job)
-    if not result[0]:
+    failed, info, seconds = result
+    if not failed:
         return result
-    info = result[1]
-    # In the main process, the frames reach only the app's request class, or a signal after these errors.
+    # Omit the frames, unless they can reach the app: in its request class, or a signal after these errors.
     if not isinstance(exception_of(info), Reject | WorkerLostError) and has_plain_request(
         current_app.tasks[name]
     ):
         info = copy.copy(info)  # a receiver may have kept it
         info.tb = None
-    return unpacked((result[0], Failure(info), result[2]), *result.usage)
+    return unpacked((failed, Failure(info), seconds), *result.usage)
 
 
 @functools.cache

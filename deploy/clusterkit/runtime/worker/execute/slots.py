@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 
 from clusterkit.runtime.compat.worker import green_pools
+from clusterkit.runtime.worker.invocation import Invocation
 
 if TYPE_CHECKING:
     from clusterkit.runtime.worker.settle.requeue import Backlog
@@ -28,14 +29,14 @@ class Slots:
 
     def submit(self, request: Any) -> None:
         """Queue ``request`` in memory until the pool has a free greenlet. This method does not block."""
-        self._waiting.append(request)
+        self._waiting.append(Invocation(request))
         if not self._feeding:
             self._feeding = True
             self._pool.spawn_n(self._feed)
 
     def withdraw(self) -> list[Any]:
         """Remove and return the waiting requests."""
-        waiting = list(self._waiting)
+        waiting = [invocation.request for invocation in self._waiting]
         self._waiting.clear()
         return waiting
 
@@ -47,9 +48,8 @@ class Slots:
                 free.acquire()
                 free.release()
                 if self._waiting:
-                    with contextlib.suppress(
-                        *self._boundary.connection_errors
-                    ):  # the read loop sees them too
-                        self._boundary.process(self._waiting.popleft())
+                    # The read loop sees these errors too.
+                    with contextlib.suppress(*self._boundary.connection_errors):
+                        self._boundary.process(self._waiting.popleft().request)
         finally:
             self._feeding = False

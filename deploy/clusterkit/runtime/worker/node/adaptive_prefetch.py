@@ -191,7 +191,7 @@ class AdaptivePrefetch:
     def _excess(self) -> list[Any]:
         consumer = self._consumer
         consumer.parse_waiting()
-        requests = [each for each in consumer.waiting if may_requeue(each)]
+        requests = [each.request for each in consumer.waiting if may_requeue(each.request)]
         if consumer.prefetch_multiplier > 1:
             return requests
         # Even with a multiplier of 1, each queue delivers one message per slot.
@@ -215,7 +215,7 @@ class AdaptivePrefetch:
 
         def leaving() -> set[Any]:
             self._consumer.parse_waiting()
-            requests = filter(may_requeue, self._consumer.waiting)
+            requests = filter(may_requeue, (invocation.request for invocation in self._consumer.waiting))
             return {each for each in requests if queue in {None, named(each.message.delivery_info)}}
 
         if not leaving():

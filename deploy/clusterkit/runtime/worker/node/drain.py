@@ -151,8 +151,8 @@ class Drain:
         slot_waiters(consumer.controller.semaphore).clear()
         sent = set()
         for job_id, job in prefork.discard_unsent_jobs(consumer.pool).items():
-            batch = consumer.batches.requests_of(job_id) if consumer.batches else []
-            sent |= {request.id for request in batch} or {job.correlation_id}
+            batch = consumer.batches.invocations_of(job_id) if consumer.batches else []
+            sent |= {invocation.id for invocation in batch} or {job.correlation_id}
         for request in snapshot(reserved_requests):
             if request not in active_requests and request.id not in sent and not request.acknowledged:
                 yield request

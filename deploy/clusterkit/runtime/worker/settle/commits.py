@@ -9,8 +9,8 @@ late makes its task count as running, as if its process still waited for the sto
 cancelled, and requeued at its hard time limit or the stop timeout like any other. Meanwhile the pool
 processes store their own results, so they wait too.
 
-A pool process can request a commit and wait for it (`write_behind.flush`). The main process then takes the
-finished tasks from all batches, and the thread announces the time of that once they are stored.
+A pool process can request a commit and wait for it (`write_behind.flush`). The main process then collects the
+finished tasks of all batches. Once they are stored, the thread puts the time of collection in shared memory.
 
 Skipping only the wait for replicas would gain little, because the store flushes before each reply.
 """
@@ -24,14 +24,13 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
 from celery import bootsteps
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
-from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.compat.worker.request import was_cancelled
 from clusterkit.runtime.core.config.profiles import FIXED_VARIABLE
@@ -40,12 +39,16 @@ from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.util import forks
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
+from clusterkit.runtime.worker.records import Outcome, Start
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.worker.invocation import Invocation
 
 logger = get_logger(__name__)
 
 #: Seconds after which a result is late. `server_waits` counts a request as a wait from the same time on.
 LATE: Final = 0.5
-#: A group takes no further batch once it has this many results, because the store serves nobody meanwhile.
+#: The size at which a group takes no further results, because its transaction blocks the store.
 _FULL_GROUP: Final = 256
 #: Seconds between checks while the main thread waits for a commit.
 _POLL_INTERVAL: Final = 0.001
@@ -55,12 +58,10 @@ _POLL_INTERVAL: Final = 0.001
 class Success:
     """A task that has returned, and whose message is not settled. Times are on the monotonic clock."""
 
-    request: Any
-    """Celery's ``Request``, or an unparsed `Delivery`."""
-    start: tuple[int, float]
-    """The id of its pool process, and its start time."""
+    invocation: Invocation
+    start: Start
     ended: float
-    outcome: Any
+    outcome: Outcome
     lines: list[str]
     """Its unwritten log lines."""
     write: write_behind.Write
@@ -71,8 +72,8 @@ class Success:
     @property
     def is_abandoned(self) -> bool:
         """Whether the message has returned to its queue, and this write could replace a later run's state."""
-        request = self.request
-        if type(request) is Delivery or time.monotonic() - self.ended < LATE:
+        request = self.invocation.request
+        if request is None or time.monotonic() - self.ended < LATE:
             return False
         return bool(was_cancelled(request) or (request.acknowledged and not request.is_orphan))
 
@@ -101,7 +102,7 @@ class Commits:
 
     def __init__(self, consumer: _Consumer, batches: Batches) -> None:
         self._consumer, self._batches = consumer, batches
-        #: Its pipe also reports a finished commit. Before kombu 5.7, `call_soon` does not wake the loop.
+        #: A finished commit wakes the loop through this pipe too, as `call_soon` cannot before kombu 5.7.
         self._backlog = write_behind.backlog = write_behind.Backlog()
         self._is_started = False
         #: The successes that are not settled, oldest first.
@@ -124,8 +125,8 @@ class Commits:
     def add(self, successes: list[Success]) -> None:
         """Store the results of ``successes``, and then settle their messages."""
         for success in successes:
-            if type(success.request) is not Delivery:
-                success.request.has_returned = True
+            if (request := success.invocation.request) is not None:
+                request.has_returned = True
             self.pending[success] = None
         self._enqueue(successes)
         if self._consumer.blueprint.state != bootsteps.RUN:  # the event loop has stopped
@@ -181,7 +182,7 @@ class Commits:
                     if success.is_stored:
                         self.count += 1
                     else:
-                        success.outcome, success.lines = (False, _requeue(), None), []
+                        success.outcome, success.lines = Outcome(_requeue(), has_raised=True), []
                 self._batches.settle_stored(group)
 
     def _watch(self) -> None:
@@ -192,12 +193,10 @@ class Commits:
         with self._settling:
             for success in [each for each in tuple(self.pending) if now - each.since > LATE]:
                 self._batches.show(success)
-                request = success.request
-                limit = request.task.time_limit or default_limit
-                is_held = type(request) is not Delivery and not (
-                    request.acknowledged or was_cancelled(request)
-                )
-                if is_held and limit and now - success.start[1] > limit:
+                request = success.invocation.request
+                limit = success.invocation.task.time_limit or default_limit
+                is_held = request is not None and not (request.acknowledged or was_cancelled(request))
+                if is_held and limit and now - success.start.time > limit:
                     self._consumer.settle(request, request.on_timeout, False, limit)  # noqa: FBT003 - not soft
 
     def _run(self, backend: Backend) -> None:
@@ -213,7 +212,7 @@ class Commits:
                 self._backlog.stored_until[0] = collected_at
 
     def _commit(self, backend: Backend, group: list[Success]) -> list[Success]:
-        """Store ``group`` together, and then the first success that this leaves out. Return the others."""
+        """Store ``group`` in one transaction, then its first unstored success alone. Return the rest."""
         wanted = [success for success in group if not success.is_abandoned]
         try:
             with self._working:
@@ -244,13 +243,13 @@ class Commits:
         except Exception:
             task_id = success.write.key.removeprefix(backend.task_keyprefix).decode()
             logger.exception(
-                "Task %s[%s] is requeued: the result store failed", success.request.type, task_id
+                "Task %s[%s] is requeued: the result store failed", success.invocation.name, task_id
             )
 
     def _report(self, successes: list[Success]) -> None:
         if successes:
             self._done.append(successes)
-            with contextlib.suppress(BlockingIOError):  # the loop has enough to wake it
+            with contextlib.suppress(BlockingIOError):  # a full pipe wakes the loop anyway
                 os.write(self._backlog.pipe[1], b"\0")
 
 

@@ -82,8 +82,9 @@ class LeakFinder:
 
     def _orphans(self) -> set[Any]:
         consumer = self._consumer
+        invocations = consumer.batches.invocations() if consumer.batches else consumer.waiting
         waiting = [
-            *(consumer.batches.requests() if consumer.batches else consumer.waiting),
+            *(invocation.request for invocation in invocations),
             *(request for _, args, _ in slot_waiters(consumer.controller.semaphore) for request in args),
         ]
         known = set(map(id, waiting))

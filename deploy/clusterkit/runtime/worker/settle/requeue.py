@@ -13,7 +13,6 @@ from celery.utils.log import get_logger
 from celery.worker.control import control_command
 from celery.worker.state import reserved_requests, task_ready
 
-from clusterkit.runtime.compat.amqp.wire import Delivery
 from clusterkit.runtime.compat.internals import snapshot
 from clusterkit.runtime.compat.worker.consumer import slot_waiters
 from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
@@ -22,6 +21,7 @@ from clusterkit.runtime.worker.protocols import Boundary, ControlState, PoolOwne
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Sequence
 
+    from clusterkit.runtime.worker.invocation import Invocation
     from clusterkit.runtime.worker.receive.redelivery import RequeueLog
 
 logger = get_logger(__name__)
@@ -33,7 +33,7 @@ _MAX_DELIVERIES: Final = 3
 class Backlog(Prefetching, PoolOwner, Protocol):
     """The attributes that a worker's consumer must have for this module to requeue its prefetched tasks."""
 
-    waiting: deque[Any]
+    waiting: deque[Invocation]
     requeue_log: RequeueLog
 
     @property
@@ -63,7 +63,7 @@ def waiting(consumer: Backlog) -> list[Any]:
 
     A message that has just arrived may have no request until ``consumer.parse_waiting`` is called.
     """
-    parsed = (each for each in consumer.waiting if type(each) is not Delivery)
+    parsed = (invocation.request for invocation in consumer.waiting if not invocation.delivery)
     unbatched = (request for _, (request,), _ in _unbatched_calls(consumer))
     return [*parsed, *unbatched, *consumer.boundary.waiting()]
 
@@ -78,9 +78,9 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
 def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
     """Remove the unstarted ``requests`` from the worker's in-memory queues, and return those removed."""
     removed = consumer.boundary.withdraw(requests)
-    for request in [each for each in consumer.waiting if each in requests]:
-        consumer.waiting.remove(request)
-        removed.append(request)
+    for invocation in [each for each in consumer.waiting if each.request in requests]:
+        consumer.waiting.remove(invocation)
+        removed.append(invocation.request)
     for call in _unbatched_calls(consumer):
         if (request := call[1][0]) in requests:
             slot_waiters(consumer.controller.semaphore).remove(call)

@@ -366,9 +366,11 @@ MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batc
 MESSAGE_PATH |= {"runs", "ending", "attempts"}
 #: Those that find the secrets in its arguments.
 MESSAGE_PATH |= {"masker", "parameters", "secret_patterns"}
+#: Those that only define the task's holder and its records.
+MESSAGE_PATH |= {"invocation", "records"}
 
 
-def test_a_parsed_message_crosses_at_most_fifteen_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_seventeen_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")

@@ -13,7 +13,7 @@ def test_requeues_and_reports_a_leaked_message_after_two_checks(start_worker: St
     worker = start_worker()
     worker.occupy()
     worker.send("lost")
-    request = worker.consumer.waiting.pop()
+    request = worker.consumer.waiting.pop().request
     leaks = LeakFinder(worker.consumer)
     leaks.check()
     assert not request.acknowledged

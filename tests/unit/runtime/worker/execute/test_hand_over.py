@@ -15,7 +15,7 @@ from celery.loaders.app import AppLoader
 from clusterkit.runtime.compat.worker import tracer
 from clusterkit.runtime.core.store import backend, write_behind
 from clusterkit.runtime.core.store.chord_state import COUNT_DIGEST
-from clusterkit.runtime.worker import wrappers
+from clusterkit.runtime.worker import records, wrappers
 from clusterkit.runtime.worker.execute import batch_job, hand_over, revokes, runs
 from tests.support.servers.resultstore import cluster_file
 
@@ -49,14 +49,13 @@ class Process:
         jobs = [self._job(f"id{number}", **call) for number, call in enumerate(calls)]
         (progress,) = batch_job.progress
         progress.open(len(jobs))
-        *_, last, _ = pickle.loads(pickle.dumps(batch_job.run(0, jobs, None, hands_over)))  # noqa: S301
+        result = pickle.loads(pickle.dumps(batch_job.run(0, jobs, None, hands_over)))  # noqa: S301
         progress.begin()
-        records = [*progress.records(progress.stop()), last]
-        assert [(returned, failed) for *_, (returned, (failed, *_), _), _, _ in records] == [(True, 0)] * len(
-            jobs
-        )
-        assert sum(bool(record[5]) for record in records) + len(self.own) == len(jobs), "each is stored once"
-        return [record[5] for record in records]
+        reported = [*(records.unpacked(*values) for values in progress.records(progress.stop())), result.last]
+        assert [record.outcome.value.runtime is not None for record in reported] == [True] * len(jobs)
+        writes = [record.write for record in reported]
+        assert sum(map(bool, writes)) + len(self.own) == len(jobs), "each is stored once"
+        return writes
 
     def around(self, run: Any) -> Any:
         """Wrap the tracer, as a monitoring library does."""
@@ -65,7 +64,7 @@ class Process:
     def _job(self, task_id: str, value: Any = 1, kwargs: Any = None, **fields: Any) -> tuple[Any, ...]:
         embed = {"chord": BODY if "group" in fields else None}
         request = {"id": task_id, "task": "echo", "delivery_info": {"routing_key": "default"}, **fields}
-        return "echo", task_id, request, ([value], kwargs or {}, embed), None, None
+        return records.ParsedJob("echo", task_id, request, ([value], kwargs or {}, embed), None, None)
 
 
 @pytest.fixture

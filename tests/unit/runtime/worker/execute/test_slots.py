@@ -13,6 +13,7 @@ from celery.concurrency import get_implementation
 from clusterkit.runtime.compat.worker import green_pools
 from clusterkit.runtime.compat.worker.green_pools import Greenlets
 from clusterkit.runtime.worker.execute.slots import Slots
+from clusterkit.runtime.worker.invocation import Invocation
 
 pytestmark = pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated", "ignore:Celery module with")
 
@@ -25,7 +26,7 @@ class Node:
         self.pool = get_implementation(name)(limit=2)
         if name == "gevent":
             Greenlets(self.pool)
-        self.waiting: deque[int] = deque()
+        self.waiting: deque[Invocation] = deque()
         boundary = SimpleNamespace(process=self._process, connection_errors=())
         self.slots = Slots(SimpleNamespace(pool=self.pool, boundary=boundary, waiting=self.waiting))
         self.pool.start()
@@ -66,7 +67,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Nod
 
 def test_excess_tasks_wait_and_start_in_order(node: Node) -> None:
     node.submit(6)
-    assert list(node.waiting) == [2, 3, 4, 5]
+    assert [invocation.request for invocation in node.waiting] == [2, 3, 4, 5]
     node.gate = True
     node.until(lambda: len(node.finished) == 6)
     assert node.started == [0, 1, 2, 3, 4, 5]

@@ -13,6 +13,7 @@ from celery import bootsteps
 from kombu.asynchronous.semaphore import LaxBoundedSemaphore
 
 from clusterkit.runtime.core.config import profiles
+from clusterkit.runtime.worker.invocation import Invocation
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.node.adaptive_prefetch import MAX_HOLD, AdaptivePrefetch
 
@@ -35,19 +36,19 @@ class Node(SimpleNamespace):
         self.requeue_log = SimpleNamespace(record=lambda _: None)
         self.soon: list[Any] = []
         self.call_soon = lambda call, *args: self.soon.append(partial(call, *args) if args else call)
-        self.waiting: deque[Request] = deque()
+        self.waiting: deque[Invocation] = deque()
         self.prefetch = AdaptivePrefetch(self)  # type: ignore[arg-type]
         self.boundary = SimpleNamespace(withdraw=lambda _: [])
 
     def stall(self, *waiting: Request, consumers: int = 2) -> list[Request]:
         """Queue requests behind long tasks; return those that are not requeued."""
-        self.waiting.extend(waiting)
+        self.waiting.extend(map(Invocation, waiting))
         self.prefetch.requeue_excess()
         while self.queried:
             self.depths.listeners[0](self.queried.pop(), 0, consumers)
         while self.soon:
             self.soon.pop()()
-        return list(self.waiting)
+        return [invocation.request for invocation in self.waiting]
 
     def second(self, tasks: int, each: float, consumers: int = 2) -> int:
         """Finish ``tasks`` within one second; return the resulting prefetch multiplier."""
@@ -203,7 +204,7 @@ def test_requeues_the_excess_after_the_prefetch_was_lowered() -> None:
 
 def test_requeues_a_slow_backlog_although_some_tasks_finish() -> None:
     node = Node(60)
-    node.waiting.extend(Request(None) for _ in range(100))
+    node.waiting.extend(Invocation(Request(None)) for _ in range(100))
     assert node.second(5, 0.05) == 60
     assert not node.soon  # they may have just arrived
     node.second(5, 0.05)
@@ -220,7 +221,7 @@ def test_earlier_short_tasks_do_not_raise_the_prefetch_after_a_requeue() -> None
 
 def test_requeues_messages_that_arrive_during_the_prefetch_update(monkeypatch: pytest.MonkeyPatch) -> None:
     node, late = Node(16), Request(None)
-    monkeypatch.setattr(resize, "update_prefetch", lambda *_, **__: node.waiting.append(late))
+    monkeypatch.setattr(resize, "update_prefetch", lambda *_, **__: node.waiting.append(Invocation(late)))
     assert node.stall(Request(None)) == []
     assert late.requeued
 

@@ -12,6 +12,7 @@ import pytest
 from celery import bootsteps
 from celery.worker.state import active_requests
 
+from clusterkit.runtime.worker.invocation import Invocation
 from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.node.rebalance import LONG_WAIT, Rebalancer
 
@@ -38,7 +39,7 @@ class Node(SimpleNamespace):
         self.blueprint, self.connection, self.qos_global = SimpleNamespace(state=bootsteps.RUN), True, False
         self.controller = SimpleNamespace(semaphore=None)
         self.pool = SimpleNamespace(uses_semaphore=False, limit=1)
-        self.waiting: deque[Request] = deque()
+        self.waiting: deque[Invocation] = deque()
         self.boundary = SimpleNamespace(waiting=list, withdraw=lambda _: [])
         names = [SimpleNamespace(name=name) for name in queues]
         self.task_consumer = SimpleNamespace(queues=names, paused=set(), consumers_of=lambda *_: 1)
@@ -59,11 +60,11 @@ class Node(SimpleNamespace):
 
     def check(self, *waiting: Request, ready: int = 0, consumers: int = 2) -> list[bool]:
         """Queue requests and simulate the broker's reply; return whether each was requeued."""
-        self.waiting.extend(waiting)
+        self.waiting.extend(map(Invocation, waiting))
         self.rebalancer.check()
         for queue in tuple(self.queried):
             self.depths.listeners[0](queue, ready, consumers)
-        assert list(self.waiting) == [each for each in waiting if not each.requeued]
+        assert [each.request for each in self.waiting] == [each for each in waiting if not each.requeued]
         return [each.requeued for each in waiting]
 
     def paused_later(self) -> set[str]:

@@ -16,6 +16,8 @@ from redis.exceptions import NoPermissionError
 from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.core.store import backend, write_behind
 from clusterkit.runtime.core.store.write_behind import Write
+from clusterkit.runtime.worker.invocation import Invocation
+from clusterkit.runtime.worker.records import Start
 from clusterkit.runtime.worker.settle import commits
 from tests.support.harness import eventually
 from tests.support.servers.resultstore import cluster_file
@@ -56,7 +58,12 @@ class Node:
         self.commits.add(
             [
                 commits.Success(
-                    SimpleNamespace(**defaults | fields), (1, 0), ended, "success", [], Write(key, b"", 0, [])
+                    Invocation(SimpleNamespace(**defaults | fields)),
+                    Start(1, 0),
+                    ended,
+                    "success",
+                    [],
+                    Write(key, b"", 0, []),
                 )
                 for key in keys
             ]
@@ -90,8 +97,8 @@ def test_the_next_group_is_what_arrived_during_a_commit(node: Node) -> None:
 def test_a_denied_result_or_a_chords_last_member_requeues_only_its_own_task(node: Node, key: bytes) -> None:
     node.add(b"a", key, b"other")
     outcomes = node.finish()
-    returned, info, _ = outcomes.pop(key)
-    assert (returned, type(exception_of(info)), exception_of(info).requeue) == (False, Reject, True)
+    info, _, has_raised = outcomes.pop(key)
+    assert (has_raised, type(exception_of(info)), exception_of(info).requeue) == (True, Reject, True)
     assert outcomes == {b"a": "success", b"other": "success"}
 
 
