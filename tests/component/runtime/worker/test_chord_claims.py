@@ -21,7 +21,7 @@ def test_a_process_that_has_lost_its_claim_sends_no_body(
     with running(tmp_path, replicated=False) as store:
         chord = Chord(store)
         chord.count(0)
-        count, claim = chord.backend.count_chord_part, chord.backend.get_key_for_group(chord.id, ".c")
+        count, claim = chord.backend._count, chord.backend.get_key_for_group(chord.id, ".c")
 
         def count_and_stall(*arguments: Any, **options: Any) -> Any:
             """Count the last task. Then its claim expires, and another process takes it."""
@@ -30,7 +30,7 @@ def test_a_process_that_has_lost_its_claim_sends_no_body(
             return counted
 
         with monkeypatch.context() as patch:
-            patch.setattr(chord.backend, "count_chord_part", count_and_stall)
+            patch.setattr(chord.backend, "_count", count_and_stall)
             chord.count(1)
         assert chord.ended == []
         chord.reconcile_later()

@@ -9,7 +9,7 @@ import re
 import threading
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery import states
 from celery.canvas import chord, group, maybe_signature
@@ -49,6 +49,14 @@ _NO_HEADERS: Final = (
 )
 #: While a header task finishes: its result (key, value), unless that is stored already.
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
+
+
+class _Member(NamedTuple):
+    """A header task's encoded outcome, and the key and value of its result if that is not stored yet."""
+
+    outcome: Any
+    key: bytes
+    stored: Any
 
 
 class _NeedsStandInError(Exception):
@@ -169,11 +177,12 @@ class ChordBackend(ReplicatedBackend):
             return
         whole = ChordState(self, request.group, is_ordered=self.are_chords_ordered)
         with task_context.acting_for(self.app, request):
-            if self.count_chord_part(whole, request, state, result):
-                self._finish_claimed(whole, request, state)
+            self._count_and_finish(whole, request, state, self._member(request, state, result))
 
-    def _finish_claimed(self, whole: ChordState, request: Any, state: str) -> None:
-        """Send the body of the claimed chord of ``request``, or fail it."""
+    def _count_and_finish(self, whole: ChordState, request: Any, state: str, member: _Member) -> None:
+        """Count a header task. If that claims its chord, send the body or fail the chord."""
+        if not self._count(whole, request, state, member):
+            return
         try:
             with self._renewing(whole):
                 self._finish(whole, maybe_signature(request.chord, app=self.app))
@@ -186,21 +195,19 @@ class ChordBackend(ReplicatedBackend):
 
     def count_chord_part(self, whole: ChordState, request: Any, state: str, result: Any) -> bool:
         """Count a header task, and store its success in the same step. Return whether to finish the chord."""
+        return self._count(whole, request, state, self._member(request, state, result))
+
+    def _member(self, request: Any, state: str, result: Any) -> _Member:
+        """Encode a header task's outcome, and take over its unstored result."""
         is_recount = getattr(request, _RECOUNT, False)
         outcome = "" if is_recount else self.encode([1, request.id, state, self.encode_result(result, state)])
-        unstored = next(iter(_unstored.get() or ()), (b"", ""))
+        key, stored = next(iter(_unstored.get() or ()), (b"", ""))
         _unstored.set(None)
-        return self._count(whole, request, state, outcome, unstored)
+        return _Member(outcome, key, stored)
 
-    def _count_and_finish(self, whole: ChordState, request: Any, state: str, *member: Any) -> None:
-        if self._count(whole, request, state, *member):
-            self._finish_claimed(whole, request, state)
-
-    def _count(
-        self, whole: ChordState, request: Any, state: str, outcome: Any, unstored: tuple[bytes, Any]
-    ) -> bool:
+    def _count(self, whole: ChordState, request: Any, state: str, member: _Member) -> bool:
         index = "+inf" if request.group_index is None else request.group_index
-        key, stored = unstored
+        outcome, key, stored = member
         # With replicas, a result is published only after one has confirmed it.
         keys, publishes = (key,) if key else (), not self.cluster.store_is_replicated
         values = f"{request.id}:{index}", index, outcome, stored, self.expires or 0, int(publishes)
@@ -212,7 +219,7 @@ class ChordBackend(ReplicatedBackend):
             buffer.write = write_behind.Write(
                 key, ensure_bytes(stored), self.expires or 0, [*command, b""], is_member=True
             )
-            buffer.write_through = partial(self._count_and_finish, whole, request, state, outcome, unstored)
+            buffer.write_through = partial(self._count_and_finish, whole, request, state, member)
             return False
         is_small = max(len(outcome), len(stored)) <= SMALL_VALUE
         reply = chord_state.COUNTED
