@@ -19,6 +19,7 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
 
+from clusterkit.runtime.compat.app.call_path import is_library
 from clusterkit.runtime.compat.internals import exception_of, ignores_result, is_process_terminating
 from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.compat.worker import green_pools
@@ -98,6 +99,8 @@ def check_retry(task: Any, retry: Retry) -> None:
     run, given = retries.current.get(), vars(retry)
     if run.has_retry:
         return
+    # Only `Task.retry` gives the exception a signature, which it has passed to `apply_async`.
+    senders = [task.retry, task.apply_async, task.app.send_task] if given.get("sig") else [task.retry]
     if given.get("message") == _WITHOUT_REQUEST:
         cause = (
             "retry() was called where the task has no request: in a thread or greenlet that the task started,"
@@ -107,8 +110,8 @@ def check_retry(task: Any, retry: Retry) -> None:
         cause = "it came from a task that was run with apply(). Catch it, or pass throw=False to apply()"
     elif run.has_copy:
         return
-    elif _is_apps(task.retry) or (given.get("sig") and _is_apps(task.apply_async, task.app.send_task)):
-        # As with an outbox, the message may still be sent. A failure would end its workflow by mistake.
+    elif not all(map(is_library, senders)):
+        # The app's method may send the message later, as an outbox does, so the workflow must not fail.
         logger.warning(
             "Task %s[%s] has left its retry to the app's code, which has yet to send it", run.name, run.id
         )
@@ -116,11 +119,6 @@ def check_retry(task: Any, retry: Retry) -> None:
     else:
         cause = "raising Retry sends nothing. Use `raise self.retry()`"
     raise RetryNotSentError(f"the task raised Retry, but its next attempt was never sent: {cause}") from retry
-
-
-def _is_apps(*methods: Any) -> bool:
-    modules = (str(getattr(method, "__module__", "")) for method in methods)
-    return any(module.partition(".")[0] not in {"celery", "clusterkit"} for module in modules)
 
 
 def check_storable(task: Any, result: Any) -> None:

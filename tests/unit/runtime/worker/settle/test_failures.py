@@ -244,9 +244,13 @@ def test_a_retry_that_was_sent_is_no_failure(node: Node, way: str) -> None:
     assert (outcome, result.state) == ("ack", "RETRY")
 
 
-def test_a_task_class_may_send_a_retry_later(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("copied", [(), functools.WRAPPER_ASSIGNMENTS], ids=["override", "functools.wraps"])
+def test_a_task_class_may_send_a_retry_later(
+    node: Node, caplog: pytest.LogCaptureFixture, copied: tuple[str, ...]
+) -> None:
     outbox: list[Any] = []
-    options = {"bind": True, "apply_async": lambda *call, **_: outbox.append(call)}
+    apply_async = functools.wraps(celery.Task.apply_async, copied)(lambda *call, **_: outbox.append(call))
+    options = {"bind": True, "apply_async": apply_async}
     outcome, result = run(node, retrying(SENT["retry"]), **options)
     assert (outcome, result.state, len(outbox)) == ("ack", "RETRY", 1)
     assert "has yet to send it" in caplog.text
