@@ -87,6 +87,17 @@ def owned_body(_results: Any, *, case: str, owner: Any) -> None:
     _record(case, f"body for {owner}")
 
 
+@signals.before_task_publish.connect(sender="plain_body")  # type: ignore[untyped-decorator]
+def _add_owner(body: Any, **_: Any) -> None:
+    """Pass on the keyword as `Keyword` does, for a task without that class."""
+    body[1]["owner"] = getattr(Keyword.local, "owner", None)
+
+
+@app.task(name="plain_body")  # type: ignore[untyped-decorator]
+def plain_body(_results: Any, *, case: str, owner: Any) -> None:
+    _record(case, f"body for {owner}")
+
+
 @app.task(name="echo")  # type: ignore[untyped-decorator]
 def echo(value: Any = None) -> Any:
     return value

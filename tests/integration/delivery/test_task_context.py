@@ -78,10 +78,13 @@ def test_a_body_has_the_context_of_a_header_task_whose_process_died(workers: Wor
     }
 
 
-def test_a_header_task_runs_again_to_send_a_body_with_its_own_apply_async(workers: Workers, app: Any) -> None:
+@pytest.mark.parametrize("body", ["owned_body", "plain_body"], ids=["apply_async", "receiver"])
+def test_a_header_task_runs_again_to_send_a_body_whose_arguments_the_app_can_change(
+    workers: Workers, app: Any, body: str
+) -> None:
     part = app.signature("dies_while_sending_its_keyword", kwargs={"owner": "ada"}, headers=ACME)
-    chord([part], app=app)(app.signature("owned_body", kwargs={"case": "keyword"}))
-    assert runs(workers, "keyword", 1) == [("body for ada", "acme")]
+    chord([part], app=app)(app.signature(body, kwargs={"case": body}))
+    assert runs(workers, body, 1) == [("body for ada", "acme")]
 
 
 def test_an_error_callback_gets_nothing_that_another_task_has_left_in_a_process(

@@ -23,7 +23,7 @@ from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.compat.app.call_path import is_library
+from clusterkit.runtime.compat.app.call_path import can_change_arguments
 from clusterkit.runtime.compat.internals import ignores_result, is_process_terminating
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.profiling import stacks
@@ -244,11 +244,11 @@ def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _isolate_stand_in(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-    """Run the stand-in in a new thread, if a task has its own ``apply_async``.
+    """Run the stand-in in a new thread, if the app can change the arguments of a task that it sends.
 
-    That method could pass on what an unrelated task has left in a thread-local or a context variable.
+    That code could pass on what an unrelated task has left in a thread-local or a context variable.
     """
-    if task.name != ERRBACKS or all(is_library(other.apply_async) for other in task.app.tasks.values()):
+    if task.name != ERRBACKS or not any(can_change_arguments(task.app, name) for name in task.app.tasks):
         return run
 
     def trace(*call: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 from itertools import chain
 from operator import attrgetter, call
 from types import FunctionType, MethodType
@@ -43,6 +44,18 @@ def is_library(method: Any) -> bool:
     return type(function) is FunctionType and f"{function.__globals__.get('__name__')}.".startswith(
         _LIBRARIES
     )
+
+
+def can_change_arguments(app: Any, name: str) -> bool:
+    """Return whether code of ``app`` gets the arguments of a call of task ``name`` while that is sent.
+
+    That code is the task's own ``apply_async``, or a receiver of ``before_task_publish`` with the parameter
+    ``body``. Other receivers do not count, because most apps that pass on a header have one.
+    """
+    if (task := app.tasks.get(name)) and not is_library(task.apply_async):
+        return True
+    receivers = signals.before_task_publish._live_receivers(name)
+    return any("body" in inspect.signature(receiver).parameters for receiver in receivers)
 
 
 def has_stock_channel() -> bool:

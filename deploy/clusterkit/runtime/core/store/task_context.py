@@ -22,8 +22,9 @@ These need no stand-in:
 - Failed tasks, dead letters, dumps, and deferred or delayed tasks are copies of the message with its headers.
 - A body that cannot be sent is kept by the run that tried (`publish.chord_bodies`).
 
-A task's own ``apply_async`` can also pass on what the sender's function has set up, such as a keyword for its
-tenant. Only a whole run may send such a task as its next step (`needs_own_run`).
+A task's own ``apply_async``, or a receiver that takes the message's body, can also pass on what the sender's
+function has set up, such as a keyword for its tenant. Only a whole run may send such a task as its next step
+(`needs_own_run`).
 
 Headers may hold secrets. They are stored only in the record of an open chord, which no producer can read, and
 in the stand-in's arguments, which its ``argsrepr`` hides.
@@ -42,7 +43,7 @@ from amqp import serialization as amqp_serialization
 from celery.app.task import Context
 from kombu import serialization
 
-from clusterkit.runtime.compat.app.call_path import is_library
+from clusterkit.runtime.compat.app.call_path import can_change_arguments
 from clusterkit.runtime.contract import custom_properties, parameters, workflow, x_death
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.workflow import ERRBACKS
@@ -161,10 +162,10 @@ def current(app: Any) -> TaskContext:
 
 
 def needs_own_run(app: Any, links: Mapping[str, Any]) -> bool:
-    """Return whether a task after a success has its own ``apply_async``. ``links`` is as in a request."""
+    """Return whether the app can change the arguments of a step after a success. ``links`` has the steps."""
     later = {name: links.get(name) for name in ("callbacks", "chain", "chord")}
-    tasks = (app.tasks.get(step.name) for step in workflow.steps("", ((), {}, later)))
-    return not all(is_library(task.apply_async) for task in tasks if task)
+    _, *steps = workflow.steps("", ((), {}, later))
+    return any(can_change_arguments(app, step.name) for step in steps)
 
 
 def without_attributes(request: Any) -> dict[str, Any]:
