@@ -17,6 +17,14 @@ from clusterkit.runtime.contract import workflow
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    #: ``inspect.signature`` for the app's functions, whose annotations may name types that are not imported.
+    signature_of = functools.partial(inspect.signature, annotation_format=Format.STRING)
+else:
+    signature_of = inspect.signature
+
 #: Has a line such as ``mail.send(to, body=...)`` for each task of the message that the sender has.
 HEADER: Final = "clusterkit-parameters"
 #: Characters of `HEADER`, enough for several hundred task names. All headers must fit in a frame of 128 KiB.
@@ -86,7 +94,7 @@ def _layers(function: Any) -> Iterator[tuple[Any, list[Parameter]]]:
     for _ in range(sys.getrecursionlimit()):
         if inspect.ismethod(function):
             function, bound = function.__func__, bound + 1
-        declared = inspect.signature(function, follow_wrapped=False).parameters.values()
+        declared = signature_of(function, follow_wrapped=False).parameters.values()
         parameters = [
             Parameter(given.name, given.kind, default=given.empty if given.default is given.empty else ...)
             for at, given in enumerate(declared)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
 from itertools import chain
 from operator import attrgetter, call
 from types import FunctionType, MethodType
@@ -21,6 +20,8 @@ import kombu.messaging
 from celery import Celery, signals
 from kombu import serialization
 from kombu.transport.pyamqp import Channel
+
+from clusterkit.runtime.contract.parameters import signature_of
 
 _LIBRARIES: Final = ("amqp.", "celery.", "clusterkit.", "kombu.", "logging.")
 _PLAIN: Final = frozenset({type(None), bool, int, float, str})
@@ -55,7 +56,7 @@ def can_change_arguments(app: Any, name: str) -> bool:
     if (task := app.tasks.get(name)) and not is_library(task.apply_async):
         return True
     receivers = signals.before_task_publish._live_receivers(name)
-    return any("body" in inspect.signature(receiver).parameters for receiver in receivers)
+    return any("body" in signature_of(receiver).parameters for receiver in receivers)
 
 
 def has_stock_channel() -> bool:

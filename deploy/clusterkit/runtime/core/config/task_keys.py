@@ -215,7 +215,9 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
     """
     by_task = {
         name: Rules(
-            inspect.signature(task.run), _is_wrapped(task), *(_option(task, option) for option in OPTIONS)
+            parameters.signature_of(task.run),
+            _is_wrapped(task),
+            *(_option(task, option) for option in OPTIONS),
         )
         for name, task in sorted(tasks.items())
         if any(_option(task, option) is not None for option in OPTIONS)
@@ -369,7 +371,7 @@ def _template_problems(option: str, template: Any, task: Any) -> Iterable[str]:
     except ValueError as error:
         yield f"{option} {template!r} is not a format string: {error}"
         return
-    known = inspect.signature(task.run).parameters
+    known = parameters.signature_of(task.run).parameters
     if not fields and any(re.split(r"[.\[]", part)[0].strip() in known for part in template.split(",")):
         yield f"{option} {template!r} gives all calls the same key; put each argument's name in braces"
     is_json = {task.serializer, *task.app.conf.accept_content} <= {"json", "application/json"}

@@ -1,7 +1,5 @@
 """Which next steps only a task's own run may send."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
