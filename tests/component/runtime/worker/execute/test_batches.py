@@ -363,14 +363,14 @@ def runtime_modules() -> Iterator[set[str]]:
 
 MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batches", "prefork", "counters"}
 #: The modules that measure a run, end its delivery and describe its attempt.
-MESSAGE_PATH |= {"runs", "ending", "attempts"}
+MESSAGE_PATH |= {"runs", "ending", "attempts", "task_counters"}
 #: Those that find the secrets in its arguments.
 MESSAGE_PATH |= {"masker", "parameters", "secret_patterns"}
 #: Those that only define the task's holder and its records.
 MESSAGE_PATH |= {"invocation", "records"}
 
 
-def test_a_parsed_message_crosses_at_most_seventeen_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_eighteen_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")
@@ -381,7 +381,7 @@ def test_a_parsed_message_crosses_at_most_seventeen_runtime_modules(start: Start
     assert crossed <= MESSAGE_PATH | {"request"}
 
 
-def test_a_message_on_the_fast_path_crosses_only_ten_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_nine_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -413,7 +413,6 @@ def test_a_message_on_the_fast_path_crosses_only_ten_more_modules(
         "log_lines",
         "write_behind",
         "fast_path",
-        "notices",
         "tracer",
         "soft_limit",
         "wrappers",
