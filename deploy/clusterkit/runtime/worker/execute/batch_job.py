@@ -86,7 +86,7 @@ class _Cursor:
 
 def run(
     slot: int | None,
-    jobs: list[tuple[Any, ...]],
+    jobs: list[Any],
     shared: fast_path.Shared | None,
     hands_over: bool | None = None,  # noqa: FBT001 - the pool passes arguments by position
 ) -> Result:
