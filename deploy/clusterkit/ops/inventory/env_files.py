@@ -11,12 +11,14 @@ lazy from pathlib import Path
 lazy from dotenv import parser
 
 from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
+from clusterkit.runtime.masking import masker
 
-_SECRET_NAME: Final = re.compile(
-    r"SECRET|PASS|PWD|PW(?![A-Z])|TOKEN|KEY|CREDENTIAL|PRIVATE|AUTH|SALT|DSN|HOOK", re.IGNORECASE
-)
 #: A URL with a login, a password in a connection string, or a long run of letters and digits.
 _SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\d)[a-z\d]{16}", re.IGNORECASE)
+#: A variable with the path of a file, which may hold a secret but is none.
+_PATH: Final = re.compile(r"\w+_(FILE|PATH|DIR)=[~.]{0,2}/[\w./-]*", re.IGNORECASE)
+#: A URL without a login or a query, and with only plain words in its path.
+_PUBLIC_URL: Final = re.compile(r"https?://[\w.-]+(:\d+)?(/([a-z._-]{1,20}\d?)?)*")
 #: Values that reveal nothing.
 SWITCH: Final = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
 #: Text with matching braces, up to eight levels deep.
@@ -82,12 +84,17 @@ def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
         ) from None
     values: dict[str, str] = {}
     known, length = ChainMap(values, dict(earlier), os.environ), 0
+    text = text.replace("\n\ufeff", "\n")  # joined files may each start with a byte order mark
     lines = io.StringIO(_ASSIGNMENT.sub(r"\1=\2", text))  # python-dotenv knows only `=`
     for name, value, (source, line), is_invalid in parser.parse_stream(lines):
         number = line + source.removesuffix(source.lstrip()).count("\n")  # ``source`` starts with blank lines
         if is_invalid or "\0" in source:
             raise ValueError(f"{path}:{number}: invalid line: write NAME=value")
-        if name is None or (value is None and name not in earlier):
+        if value and value.count("-----BEGIN ") > value.count("-----END "):
+            raise ValueError(
+                f"{path}:{number}: {name} has only a key's first line: put quotes around the key"
+            )
+        if name is None or (value is None and name not in known):  # as in Compose, a bare name is optional
             continue
         # python-dotenv decodes `\\` in single quotes too, and does not know `\$`.
         quote = source.partition("=")[2].lstrip()[:1]
@@ -114,4 +121,10 @@ def is_passed(name: str) -> bool:
 
 def looks_secret(name: str, value: str) -> bool:
     """Return whether a variable that nobody has classified may be a secret, by its name or its form."""
-    return bool(_SECRET_NAME.search(name) or _SECRET_VALUE.search(value)) and not SWITCH.fullmatch(value)
+    if SWITCH.fullmatch(value) or _PATH.fullmatch(f"{name}={value}"):
+        return False
+    if _PUBLIC_URL.fullmatch(value) and not re.search("SECRET|HOOK", name, re.IGNORECASE):
+        return False
+    # Each word counts here, as in AUTH_CODE, because `init` commits a variable that it takes for public.
+    has_secret_name = any(masker.is_sensitive(f"_{word}") for word in (name, *name.split("_")))
+    return has_secret_name or bool(_SECRET_VALUE.search(value) or masker.masked(value) != value)

@@ -18,10 +18,16 @@ import contextlib
 import functools
 import os
 import re
+import sys
+from collections.abc import Mapping
 from contextvars import ContextVar
+from datetime import date
+from enum import Enum
 from itertools import chain, compress, islice, repeat
+from numbers import Number
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 from weakref import WeakValueDictionary
 
@@ -29,7 +35,7 @@ from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.masking import hidden_arguments, previews, secret_patterns, secret_values
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
 Secrets: TypeAlias = secret_values.Secrets
 MASK: Final = previews.MASK
@@ -59,6 +65,11 @@ _FEW_KEYS: Final = 4
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _SEQUENCE: Final = (list, tuple)
 _NESTED: Final = (dict, list, tuple)
+#: The types whose text is their whole value. Other objects are searched by their fields.
+_PRINTED: Final = (str, bytes, Number, UUID, date)
+_WITHOUT_FIELDS: Final = (*_PRINTED, *_NESTED, type(None), Enum, type, ModuleType)
+#: A traceback's frame. Its path is no secret, even if a secret happens to equal a folder's name.
+_FRAME: Final = re.compile(r'File "[^"\n]{1,1000}", line \d')
 _URL: Final = re.compile(r"""(?<=://)[^\s"']*[^\s"':]""")
 
 
@@ -71,13 +82,45 @@ class _Given(Secrets):
 class _OfMessage(Secrets):
     """The secrets of a message that this process has received, and the texts of its arguments."""
 
-    #: The header values whose identities are the key in `_received`, which no other object may take over.
+    #: `_received` is keyed by the `id` of these headers. This reference keeps Python from reusing those IDs.
     headers: tuple[object, ...] = ()
     texts: tuple[str, str] | None = None
 
 
+class Sensitive(NamedTuple):
+    """The parameters of a task that have sensitive names."""
+
+    positions: tuple[int, ...] = ()
+    #: The position at which a parameter such as `*api_keys` starts.
+    rest: int = sys.maxsize
+    #: With a parameter such as `**credentials`, the keywords that do not go into it.
+    other_keywords: frozenset[str] | None = None
+
+    @property
+    def has_positions(self) -> bool:
+        """Whether a positional argument can be a secret."""
+        return bool(self.positions) or self.rest < sys.maxsize
+
+    def has_position(self, position: int) -> bool:
+        """Return whether the positional argument at ``position`` is a secret."""
+        return position >= self.rest or position in self.positions
+
+    def among(self, args: Sequence[Any]) -> list[Any]:
+        """Return the secrets among the positional arguments ``args``."""
+        return [*(args[position] for position in self.positions if position < len(args)), *args[self.rest :]]
+
+    def keywords(self, kwargs: Any) -> list[Any]:
+        """Return the keys of ``kwargs`` that go into a parameter such as `**credentials`."""
+        if self.other_keywords is None or not isinstance(kwargs, dict):
+            return []
+        return [key for key in kwargs if key not in self.other_keywords]
+
+
+_NONE_SENSITIVE: Final = Sensitive()
 _names = secret_patterns.Names(secret_patterns.KEYS)
 _variables = NO_SECRETS
+#: The value of each masked variable -> its name.
+_variable_names: Final[dict[str, str]] = {}
 _tasks: dict[str, Any] = {}
 #: The searched messages whose secrets a request or a running task still refers to.
 _received: Final[WeakValueDictionary[tuple[int, ...], _OfMessage]] = WeakValueDictionary()
@@ -88,7 +131,7 @@ _latest: Final[list[Secrets]] = [NO_SECRETS]
 def declare(tasks: Mapping[str, Any]) -> None:
     """Take the names of positional arguments from ``tasks`` if a message's sender did not have the code."""
     _tasks.update(tasks)
-    _positions.cache_clear()
+    _sensitive.cache_clear()
 
 
 def extend(names: Collection[str]) -> None:
@@ -96,18 +139,20 @@ def extend(names: Collection[str]) -> None:
     global _names  # noqa: PLW0603
     if not _names.names.issuperset(names):
         _names = secret_patterns.Names((*_names.names, *names))
-        _positions.cache_clear()
+        _sensitive.cache_clear()
 
 
 def read_variables() -> None:
     """Mask the values of the variables that `VARIABLE` names, in this whole process."""
     global _variables  # noqa: PLW0603
-    values = []
-    for name in os.environ.get(VARIABLE, "").split():
-        value = os.environ.get(name.removeprefix("@"), "")
+    names = {}
+    for entry in os.environ.get(VARIABLE, "").split():
+        name = entry.removeprefix("@")
+        value = os.environ.get(name, "")
         with contextlib.suppress(OSError):  # the app reports a file that it cannot read
-            values.append(Path(value).read_text("utf-8", "replace") if name.startswith("@") else value)
-    _variables = Secrets(filter(None, values))
+            names[value if entry == name else Path(value).read_text("utf-8", "replace")] = name
+    _variables = Secrets(filter(None, names))
+    _variable_names.update(names)
 
 
 def has_variables() -> bool:
@@ -124,7 +169,8 @@ def masked(text: str, known: Iterable[str] = NO_SECRETS, *, first: int = 0, last
     """Return ``text`` with `MASK` for the ``known`` secrets and those that the text identifies.
 
     With ``first`` or ``last``, return at most that many characters of the start or the end. Only those are
-    searched, and the cut leaves no part of a secret.
+    searched, and the cut leaves no part of a secret. If ``known`` maps each secret to the name of its
+    variable, or to "", the name follows the mask, as in `***<API_TOKEN>`.
     """
     start, end, cuts = 0, len(text), []
     if 0 < first < end:
@@ -138,23 +184,37 @@ def masked(text: str, known: Iterable[str] = NO_SECRETS, *, first: int = 0, last
         text, cuts = text[skipped:], [0] if skipped else []
         start, end = len(text) - last, len(text)
     may_name = "=" in text or ":" in text or "--" in text or ("(" in text and ("'," in text or '",' in text))
-    spans = _names.spans(text) if may_name else []
-    for group in (known, _variables):
-        if group:
-            values = group if isinstance(group, Secrets) else _Given(group)
-            # The fragment of a shorter secret ends within the margin.
-            spans += values.spans(text, cuts if cuts and values.longest > _MARGIN else ())
+    identified = _names.spans(text) if may_name or "Bearer " in text else ()
+    spans = [(left, right, f"{quote}{MASK}{quote}") for left, right, quote in identified]
+    if _variables:
+        spans += _repeated(text, cuts, _variables, _variable_names)
+    if known:
+        values = known if isinstance(known, Secrets) else _Given(known)
+        spans += _repeated(text, cuts, values, known if isinstance(known, Mapping) else {})
     if not spans:
         return text[start:end]
     parts: list[str] = []
     position = start
-    for left, right, quote in sorted(spans, key=lambda span: (span[0], -span[1])):
+    for left, right, mask in sorted(spans, key=lambda span: (span[0], -span[1])):
         if right > position and left < end:
             if left >= position or not parts:
-                parts += [text[position:left], f"{quote}{MASK}{quote}"]
+                parts += [text[position:left], mask]
             position = right
     text = "".join(parts) + text[position:end]
     return text[:first] if first else text[-last:]
+
+
+def _repeated(
+    text: str, cuts: list[int], values: Secrets, names: Mapping[str, str]
+) -> Iterator[tuple[int, int, str]]:
+    """Yield the start, the end and the mask of each of ``values`` in ``text``. ``names`` is by value."""
+    # The fragment of a shorter secret ends within the margin.
+    spans = values.spans(text, cuts if cuts and values.longest > _MARGIN else ())
+    frames = [frame.span() for frame in _FRAME.finditer(text)] if spans else []
+    for left, right, _ in spans:
+        if not any(start < left and right < end for start, end in frames):
+            name = next((name for value, name in names.items() if text[left:right] in value), "")
+            yield left, right, f"{MASK}<{name}>" if name else MASK
 
 
 def without_urls(text: str) -> str:
@@ -191,7 +251,10 @@ def _search(headers: Any, body: Any) -> tuple[list[str], int]:
     args = body[0] if isinstance(body[0], _SEQUENCE) else ()
     kwargs = body[1] if len(body) > 1 else None
     task = headers.get("task")
-    found = [args[position] for position in sensitive_positions(headers, task) or () if position < len(args)]
+    found = []
+    sensitive = sensitive_parameters(headers, task)
+    if sensitive is not None and sensitive is not _NONE_SENSITIVE:
+        found = [*sensitive.among(args), *(body[1][key] for key in sensitive.keywords(kwargs))]
     if task in MAPS:
         found += _split_map(headers, kwargs)[1]
     searched = 0
@@ -222,7 +285,8 @@ def _values_at(keys: set[object], dicts: list[Any]) -> Iterable[Any]:
 def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
     """Yield the values at each depth, with the dicts and the sequences among them.
 
-    A depth at a time, because built-in functions then do the work for each value.
+    A depth at a time, because built-in functions then do the work for each value. Another object counts as a
+    dict of its fields, but only near the top: its fields may refer to much of the program.
     """
     seen: set[int] = set()
     depth = 0
@@ -237,8 +301,28 @@ def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
             seen.update(unseen)
             nested = list(unseen.values())
         dicts, sequences = _of(dict, nested, kinds), _of(_SEQUENCE, nested, kinds)
+        if depth <= _DEEP and (others := {kind for kind in kinds if _has_fields(kind)}):
+            dicts = [*dicts, *(_fields(value) for value in values if type(value) in others)]
         yield values, dicts, sequences
         values = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(sequences)]
+
+
+@functools.lru_cache(maxsize=1_024)
+def _has_fields(kind: type) -> bool:
+    return not issubclass(kind, _WITHOUT_FIELDS) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+
+
+def _fields(value: Any) -> dict[Any, Any]:
+    """Return the attributes of an object, such as a dataclass or a pydantic model, or the items of a set."""
+    if isinstance(value, (set, frozenset)):
+        return dict(enumerate(value))
+    if isinstance(value, tuple):
+        return dict(zip(getattr(value, "_fields", ()), value, strict=False))
+    state: Any = None
+    with contextlib.suppress(Exception):  # a slot may be the app's own descriptor
+        state = object.__getstate__(value)  # the instance's dict, or that and a dict of its slots
+    parts = filter(None, state if isinstance(state, tuple) else [state])
+    return {name: field for part in parts for name, field in part.items() if not str(name).startswith("__")}
 
 
 def _of(base: type | tuple[type, ...], values: Any, kinds: set[type]) -> Any:
@@ -257,7 +341,7 @@ def _texts(found: list[Any]) -> list[str]:
         for value in values:
             if isinstance(value, bytes):
                 texts += [value.decode(errors="replace"), repr(value)[2:-1]]
-            elif isinstance(value, (str, UUID)) or type(value) is int:
+            elif isinstance(value, _PRINTED) and type(value) is not bool:
                 with contextlib.suppress(ValueError):  # Python prints no integer of thousands of digits
                     texts.append(str(value))
     return texts
@@ -287,16 +371,23 @@ def _parameters(headers: Any, task: object) -> str:
     return str(failure.get(_RECORDED, "")) if is_recorded else ""
 
 
-def sensitive_positions(headers: Any, task: object) -> tuple[int, ...] | None:
-    """Return the positions of the sensitive parameters of ``task``, or None if they are unknown."""
-    return _positions(_parameters(headers, task))
+def sensitive_parameters(headers: Any, task: object) -> Sensitive | None:
+    """Return the sensitive parameters of ``task``, or None if its parameters are unknown."""
+    return _sensitive(_parameters(headers, task))
 
 
 @functools.lru_cache(maxsize=1_024)
-def _positions(text: str) -> tuple[int, ...] | None:
-    names = text.replace("/, ", "").partition("*")[0].split(",")
-    names = [name.strip("() ").partition("=")[0] for name in names]
-    return tuple(position for position, name in enumerate(names) if is_sensitive(name)) if text else None
+def _sensitive(text: str) -> Sensitive | None:
+    if not text:
+        return None
+    known = parameters.Parameters.parse(text)
+    stars = {mark for mark, name in re.findall(r"(\*+)(\w+)", text) if is_sensitive(name)}
+    sensitive = Sensitive(
+        tuple(position for position, name in enumerate(known.positional) if is_sensitive(name)),
+        len(known.positional) if "*" in stars else sys.maxsize,
+        known.keywords if "**" in stars else None,
+    )
+    return _NONE_SENSITIVE if sensitive == _NONE_SENSITIVE else sensitive
 
 
 def mapped_task(kwargs: Any) -> object:
@@ -307,23 +398,23 @@ def mapped_task(kwargs: Any) -> object:
 
 def _split_map(headers: Any, kwargs: Any) -> tuple[Any, list[Any]]:
     """Return the keyword arguments of one of `MAPS` with its sensitive items masked, and those items."""
-    positions = sensitive_positions(headers, mapped_task(kwargs))
-    if not positions or not isinstance(items := kwargs.get("it"), _SEQUENCE):
+    sensitive = sensitive_parameters(headers, mapped_task(kwargs)) or _NONE_SENSITIVE
+    if not sensitive.has_positions or not isinstance(items := kwargs.get("it"), _SEQUENCE):
         return kwargs, []
     if headers.get("task") == "celery.map":
-        if 0 not in positions:
+        if not sensitive.has_position(0):
             return kwargs, []
         return kwargs | {"it": [MASK] * min(len(items), _MAX_SHOWN)}, list(items)
     calls = [item for item in items if isinstance(item, _SEQUENCE)]
-    found = [call[position] for call in calls for position in positions if position < len(call)]
+    found = [secret for call in calls for secret in sensitive.among(call)]
     shown = [
-        _without(item, positions) if isinstance(item, _SEQUENCE) else item for item in items[:_MAX_SHOWN]
+        _without(item, sensitive) if isinstance(item, _SEQUENCE) else item for item in items[:_MAX_SHOWN]
     ]
     return kwargs | {"it": shown}, found
 
 
-def _without(args: Any, positions: tuple[int, ...]) -> list[Any]:
-    return [MASK if position in positions else item for position, item in enumerate(islice(args, _MAX_SHOWN))]
+def _without(args: Any, sensitive: Sensitive) -> list[Any]:
+    return [MASK if sensitive.has_position(at) else item for at, item in enumerate(islice(args, _MAX_SHOWN))]
 
 
 def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
@@ -348,7 +439,7 @@ def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tu
     """
     task = headers.get("task")
     whole = body if isinstance(body, _SEQUENCE) and len(body) > 1 else (None, None)
-    is_unnamed = sensitive_positions(headers, task) is None
+    is_unnamed = sensitive_parameters(headers, task) is None
     if is_unnamed and not hidden_arguments.mask(whole[0], headers.get("argsrepr")):
         headers = headers if headers.get("argsrepr") in ("()", "[]") else {**headers, "argsrepr": ""}
     if is_received and not is_unnamed:
@@ -361,7 +452,7 @@ def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tu
     # Decoding changes some values, such as a UUID. Celery's own text then passes for the caller's.
     if is_received and is_unnamed and args and not str(task).startswith("clusterkit."):
         args = masked(args, values_of([whole[0]]))
-    if task in MAPS and sensitive_positions(headers, mapped_task(whole[1])) is None:
+    if task in MAPS and sensitive_parameters(headers, mapped_task(whole[1])) is None:
         kwargs = kwargs if hidden_arguments.mask(whole[1], headers.get("kwargsrepr")) else ""
         kwargs = masked(kwargs, values_of([whole[1]])) if is_received and kwargs else kwargs
     return args, kwargs
@@ -371,11 +462,14 @@ def from_headers(headers: Any, body: Any = (None, None)) -> tuple[str, str]:
     """Return `argsrepr` and `kwargsrepr`, unmasked. Hide one with secrets that only ``body`` can locate."""
     task = headers.get("task")
     args, kwargs = str(headers.get("argsrepr") or ""), str(headers.get("kwargsrepr") or "")
-    if not body[0] and args not in {"", "()", "[]"} and sensitive_positions(headers, task):
+    sensitive = sensitive_parameters(headers, task) or _NONE_SENSITIVE
+    if not body[0] and args not in {"", "()", "[]"} and sensitive.has_positions:
         args = f"({MASK})"
+    if not body[1] and kwargs not in {"", "{}"} and sensitive.other_keywords is not None:
+        kwargs = f"{{{MASK}}}"
     if task in MAPS and not body[1]:
         called = parameters.from_header(str(headers.get(parameters.HEADER)))
-        if any(sensitive_positions(headers, name) for name in called):
+        if any((sensitive_parameters(headers, name) or _NONE_SENSITIVE).has_positions for name in called):
             kwargs = f"{{{MASK}}}"
     return args, kwargs
 
@@ -384,18 +478,22 @@ def _arguments(headers: Mapping[str, Any], body: Any, known: Secrets) -> tuple[s
     task = headers.get("task")
     args, kwargs = from_headers(headers, body)
     mask = functools.partial(masked, known=known)
-    if _is_replaced(args, body[0], known):
-        positions = sensitive_positions(headers, task) or ()
-        shown = body[0] if isinstance(body[0], dict) else tuple(_without(body[0], positions))
+    sensitive = sensitive_parameters(headers, task) or _NONE_SENSITIVE
+    # A sensitive parameter is masked whatever its type, also if `known` has no text for it.
+    is_filled = sensitive.has_positions and isinstance(body[0], _SEQUENCE) and bool(sensitive.among(body[0]))
+    if _is_replaced(args, body[0], has_secret=is_filled or bool(known)):
+        shown = body[0] if isinstance(body[0], dict) else tuple(_without(body[0], sensitive))
         args = previews.of(shown, is_sensitive, mask)
-    if _is_replaced(kwargs, body[1], known):
-        kwargs = previews.of(_split_map(headers, body[1])[0] if task in MAPS else body[1], is_sensitive, mask)
+    collected = dict.fromkeys(sensitive.keywords(body[1]), MASK)
+    if _is_replaced(kwargs, body[1], has_secret=bool(collected or known)):
+        shown = _split_map(headers, body[1])[0] if task in MAPS else body[1]
+        kwargs = previews.of(shown | collected if collected else shown, is_sensitive, mask)
     return masked(args, known), masked(kwargs, known)
 
 
-def _is_replaced(header: str, value: Any, known: Secrets) -> bool:
+def _is_replaced(header: str, value: Any, *, has_secret: bool) -> bool:
     """Return whether a preview of ``value`` is shown instead of Celery's text in ``header``."""
-    is_unfit = bool(known) or "..." in header
+    is_unfit = has_secret or "..." in header
     has_both = is_unfit and bool(header) and isinstance(value, _NESTED) and bool(value)
     return has_both and hidden_arguments.mask(value, header) is None
 

@@ -1,6 +1,6 @@
 """Shortens a task's arguments value by value, so that an ID after a long text is still shown.
 
-`masking` is the only user. `producer export` copies this module.
+`producer export` copies this module.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds the secrets that a text itself identifies: by a sensitive name, or by their place in a URL.
 
-`masking` is the only user. `producer export` copies this module.
+Only `masker` uses this module. `producer export` copies it.
 """
 
 from __future__ import annotations
@@ -15,24 +15,22 @@ if TYPE_CHECKING:
 #: The start and the end of a secret in a text, and the quotation mark to put around its mask.
 Span = tuple[int, int, str]
 
-#: The sensitive names. The inventory's `masked_keys` adds more.
+#: The one list of sensitive names, which `init` uses too. The inventory's `masked_keys` adds more.
 KEYS: Final = (
-    *("password", "passwd", "passphrase", "pwd", "secret", "token", "credential", "authorization", "auth"),
-    *(
-        "cookie",
-        "jwt",
-        "api_key",
-        "access_key",
-        "auth_key",
-        "private_key",
-        "secret_key",
-        "card_number",
-        "cvv",
-    ),
+    *("password", "passwd", "passphrase", "pass", "pwd", "pw", "secret", "salt", "token", "credential"),
+    *("authorization", "auth", "cookie", "jwt", "key", "hook", "hook_url", "card_number", "cvv"),
+)
+#: Where `key` and `pass` name no secret. These are the exceptions, so that `stripe_key` needs no entry.
+_HARMLESS: Final = re.compile(
+    r"(?:(?<![\w-])|(?:cache|routing|object|s3|blob|file|storage|redis|sort|order|group|partition|row|primary"
+    r"|foreign|lookup|index|unique|idempotency|dedupe?|lock|concurrency|limit|public|publishable|host|issue"
+    r"|project|template|translation|masked|val|mon|tur|don|hot|hoc|whis)[-_]?)key\Z"
+    r"|(?:by|com|sur|tres|over|under|multi|first|second|single|boarding)[-_]?pass\Z",
+    re.IGNORECASE,
 )
 #: What may follow a name, if that is not a plural's `s`. `auth_method` and `max_tokens` are no secrets.
 _ENDINGS: Final = {
-    **dict.fromkeys(("auth", "jwt", "pwd"), r"(?![\w-])"),
+    **dict.fromkeys(("auth", "jwt", "pwd", "pw", "pass", "hook"), r"(?![\w-])"),
     "token": r"(?:s(?:(?<![\w-]tokens)|{}))?".format(
         "|".join(
             f"(?<={word}tokens)|(?<={word}[-_ ]tokens)"
@@ -76,16 +74,28 @@ _LOGIN: Final = re.compile(
     r"""(?:(?P<more>(?:@[^/\s@'",;?]{0,256})*)@|\.\.\.(?=['"]|\Z))"""
     r"""|://(?:(?<=http://)|(?<=https://))(?P<token>[^/\s:'"@?]{1,2000})@"""
 )
-#: A scheme whose paths have no `@`, so `app:7/Kq@db` is a login. In `http://host:80/@ann`, it is a port.
+#: A scheme whose paths have no `@`, so `app:80/Kq@db` is a login. In `http://host:80/@ann`, it is a port.
 _SERVICE: Final = re.compile(
     r"(?:postg|mysql|mariadb|mssql|oracle|mongodb|redis|valkey|sentinel|amqp|smtp|imap|ldap)[\w+]*\Z"
 )
 #: A user name of this length is a token, as in `https://TOKEN:x-oauth-basic@host`.
 _TOKEN_AS_USER: Final = 20
-#: A text that is quick to search for -> the pattern whose group is a secret.
+#: Ports that are not mistaken for the start of a password, as the 7 of `https://app:7/Kq@host` is.
+_USUAL_PORT: Final = re.compile(r"(?:80|443|[3-9]\d{3}|\d{5})\D")
+#: A text that is quick to search for -> the pattern whose group is a secret. Both are in lower case.
 _OTHERS: Final = {
     "key=": re.compile(r"""[?&]key=([^\s&'"\\)]+)"""),
     "sig": re.compile(r"""[?&](?:x-\w+-)?sig(?:nature)?=([^\s&'"\\)]+)"""),
+    # Prose such as "bearer authentication failed" has no digit, and no word of this length.
+    "bearer ": re.compile(r"\bbearer ((?=[a-z_.~+/-]{0,20}\d|[\w.~+/-]{20})[\w.~+/-]{8,}=*)"),
+    # The paths of webhooks: Slack's, Telegram's, and those of Discord, Teams and others. An error of the
+    # library requests has the path apart from its host.
+    "/services/t": re.compile(r"/services/t\w{1,20}/b\w{1,20}/(\w+)"),
+    "/bot": re.compile(r"/bot(\d{1,20}(?::|%3a)[\w-]+)"),
+    "hook": re.compile(
+        r"(?:hooks\.[\w.]{1,40}|/(?:web)?hook(?:s|b2)?)/"
+        r"((?=(?:[\w@-]{1,80}/){0,5}(?=[a-z_-]{0,80}\d)[\w-]{20}[\w-]{0,200}(?![\w-]|\.\w))[\w@/-]+)"
+    ),
     # pydantic cuts out the middle of a long input, and with it the names that identify a secret.
     "input_value=": re.compile(r"input_value=([^\n]{0,80}?\.\.\.[^\n]{0,80}?), input_type="),
 }
@@ -102,7 +112,9 @@ class Names:
         self._assignments = [(words[name][0], pattern + _ASSIGNMENT) for name, pattern in patterns.items()]
         endings = (pattern + _ENDINGS.get(name, "s?") for name, pattern in patterns.items())
         self._key_pattern = f"(?i:{'|'.join(endings)})(?![a-z])"
-        self._is_sensitive = functools.lru_cache(maxsize=4_096)(lambda key: bool(self._key.search(key)))
+        self._is_sensitive = functools.lru_cache(maxsize=4_096)(
+            lambda key: any(map(_is_secret_name, self._key.finditer(key)))
+        )
 
     @functools.cached_property
     def _key(self) -> re.Pattern[str]:
@@ -137,7 +149,10 @@ class Names:
         end = 0
         for match in matches:
             rest, quote, simple, weak = match.groups()
-            if match.start() < end or (rest and not self._key.match(text, match.start())):
+            if match.start() < end:
+                continue
+            name = self._key.match(text, match.start())
+            if not _is_secret_name(name) if name else rest:
                 continue
             if simple:
                 start, end = match.span(3)
@@ -154,6 +169,14 @@ class Names:
 
 
 _compiled: Final = functools.cache(re.compile)
+
+
+def _is_secret_name(name: re.Match[str]) -> bool:
+    """Return whether a sensitive ``name`` stands for a secret after the word that precedes it."""
+    stem = name[0].lower()
+    if stem not in {"key", "keys", "pass"}:
+        return True
+    return not _HARMLESS.search(name.string, max(name.start() - 15, 0), name.end() - (stem == "keys"))
 
 
 def _value_of_pair(text: str, match: re.Match[str]) -> re.Match[str] | None:
@@ -176,7 +199,7 @@ def _end_after_word(text: str, match: re.Match[str]) -> int:
     elif not match[1]:
         if text.startswith(("'", '"'), start) and text[start + 1 : start + 2].isalnum():
             return _end_of_value(text, start)
-        is_password = match[0].startswith(("pass", "pwd"))
+        is_password = match[0].startswith(("passw", "passp", "pwd"))
         value = _UNLIKE_PROSE.match(text, start) or (_LAST_WORD.match(text, start) if is_password else None)
     return value.end() if value else start
 
@@ -203,7 +226,8 @@ def _login_matches(text: str) -> Iterator[re.Match[str]]:
     if "@" in text or "..." in text:
         for match in _LOGIN.finditer(text):
             start = match.start()
-            if match["after_port"] not in {"/", ";", ":"} or _SERVICE.search(text, max(start - 40, 0), start):
+            is_port = match["after_port"] in {"/", ";", ":"} and _USUAL_PORT.match(match["password"])
+            if not is_port or _SERVICE.search(text, max(start - 40, 0), start):
                 yield match
 
 

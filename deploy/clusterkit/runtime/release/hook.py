@@ -78,9 +78,9 @@ class CommandResult:
 
 def run(order: HookOrder) -> list[CommandResult]:
     """Run the hook's commands in order, stopping at the first failure. Return a result per command run."""
-    secrets = [text_of(order.variables[name]) for name in order.secrets]
-    secrets += passwords_in(order.cluster_file)
-    secrets.append(json.loads(order.cluster_file).get("client_certificate", ""))
+    certificate = json.loads(order.cluster_file).get("client_certificate", "")
+    secrets = dict.fromkeys([*passwords_in(order.cluster_file), certificate], "")
+    secrets |= {text_of(order.variables[name]): name for name in order.secrets}
     results: list[CommandResult] = []
     with tempfile.TemporaryDirectory() as folder, _locked():
         cluster_file = Path(folder) / "cluster.json"

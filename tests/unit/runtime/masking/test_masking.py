@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
 from celery import Celery
+from pydantic import BaseModel
 
 from clusterkit.runtime.contract import parameters, size_limits
 from clusterkit.runtime.contract.attempts import LONGEST_VALUE
@@ -52,7 +55,19 @@ def test_ordinary_arguments_and_a_callers_own_text_are_unchanged() -> None:
 
 
 @pytest.mark.parametrize(
-    "key", ["password", "DB_PASSWORD", "accessToken", "X-Api-Key", "apikey", "password2"]
+    "key",
+    [
+        "password",
+        "DB_PASSWORD",
+        "accessToken",
+        "X-Api-Key",
+        "apikey",
+        "password2",
+        "db_pass",
+        "stripe_key",
+        "encryptionKey",
+        "webhook_url",
+    ],
 )
 @pytest.mark.parametrize("value", [SECRET, 7, {"a": [SECRET, 7]}, SECRET * 900])
 @pytest.mark.parametrize("has_body", [True, False])
@@ -223,6 +238,15 @@ def test_masks_bytes_that_a_text_repeats(repeat: Any) -> None:
         ("secretkey=a pwd=b auth=c jwt=d", "secretkey=*** pwd=*** auth=*** jwt=***"),
         ("password: sesame\ntoken: s3cret1, user: ann", "password: ***\ntoken: ***, user: ann"),
         ("password = 'a b'", "password = ***"),
+        ("https://app:7/Kq@host", "https://app:***@host"),
+        ("refused Bearer abc.DEF-123 twice", "refused Bearer *** twice"),
+        ("with url: /services/T01/B02/example (refused)", "with url: /services/T01/B02/*** (refused)"),
+        ("https://example.org/bot12:example/sendMessage", "https://example.org/bot***/sendMessage"),
+        (
+            f"https://example.org/api/webhooks/1/{'ab1' * 9}?wait=1",
+            "https://example.org/api/webhooks/***?wait=1",
+        ),
+        ("stripe_key=a DB_PASS=b", "stripe_key=*** DB_PASS=***"),
         ("İ TOKEN=a", "İ TOKEN=***"),
         ("[input_value={'a': 's3c...ret'}, input_type=dict]", "[input_value=***, input_type=dict]"),
     ],
@@ -238,6 +262,9 @@ def test_masks_what_a_text_identifies(text: str, expected: str) -> None:
         "('http://host:8080...', 'http://host:80.', 'ann@example.org')",
         "author=ann AUTHOR=ann auth_method=ldap jwt_algorithm=HS256 max_tokens=5 tokenizer=a",
         "TokenError: 401000, invalid password: too short, the token is gone, password = read()",
+        "key=a {'key': 1, 'keys': 2} cache_key=b routingKey=c sort_keys=True bypass=1 passenger=d",
+        "Bearer authentication failed: https://example.org/webhooks/stripe",
+        "webhook_id=3 in app/hooks/after_migration_0001_done.py",
         "[input_value='abc', input_type=str]",
         "postgres://db:5432/shop?user=ann@srv docker://registry:5000/app@sha256 http://host:80,ann@b",
         "  File 'a.py', line 1\n    self.password = password\n    token = other\nKeyError",
@@ -324,11 +351,75 @@ def test_a_process_without_the_tasks_code_reports_no_positional_arguments() -> N
 def test_masks_the_values_of_the_inventorys_secrets(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("first line\nsecond line\n")
     monkeypatch.setattr(masker, "_variables", masker.NO_SECRETS)
+    monkeypatch.setattr(masker, "_variable_names", {})
     variables = {"A": "s3cret", "B": str(tmp_path / "key"), "C": "plain", masker.VARIABLE: "A @B UNSET"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     masker.read_variables()
-    assert masker.masked("s3cret, second line, plain") == "***, ***, plain"
+    assert masker.masked("s3cret, second line, plain") == "***<A>, ***<B>, plain"
+
+
+def test_names_a_masked_variable_and_leaves_the_paths_of_frames() -> None:
+    text = 'File "/app/shop/settings.py", line 3\nKeyError: shop, hidden, token=shop'
+    expected = 'File "/app/shop/settings.py", line 3\nKeyError: ***<S3_KEY>, ***, token=***'
+    assert masker.masked(text, {"shop": "S3_KEY", "hidden": ""}) == masker.masked(expected) == expected
+
+
+@dataclass
+class _Login:
+    user: str
+    password: str
+
+
+@dataclass(slots=True)
+class _Account:
+    login: _Login
+
+
+class _Form(BaseModel):
+    user: str
+    password: str
+
+
+class _Row(NamedTuple):
+    user: str
+    password: str
+
+
+def pickled(signature: str, *args: Any, **kwargs: Any) -> tuple[dict[str, Any], Any]:
+    sent = Celery(set_as_current=False).amqp.as_task_v2(str(uuid4()), "task", args, kwargs)
+    return sent.headers | {parameters.HEADER: f"task{signature}"}, sent.body
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Decimal("4111.25"), 4111.25, {"4111.25"}, _Login("4111.25", ""), True, None, range(4111)],
+    ids=repr,
+)
+@pytest.mark.parametrize("is_received", [True, False])
+def test_masks_a_sensitive_parameter_whatever_its_type(value: Any, is_received: bool) -> None:
+    def shown(*call: Any, **keywords: Any) -> tuple[str, str]:
+        return masker.announced(*pickled(*call, **keywords), is_received=is_received)
+
+    assert shown("(user, card_number)", "ann", value) == ("('ann', '***')", "{}")
+    assert shown("(user, *api_keys, page=...)", "ann", value, value) == ("('ann', '***', '***')", "{}")
+    assert shown("(user, **credentials)", user="ann", pin=value) == ("()", "{'user': 'ann', 'pin': '***'}")
+    assert masker.arguments(pickled("(**credentials)", pin=value)[0], None) == ("()", "{***}")
+    if "4111.25" in repr(value):
+        assert masker.masked("no 4111.25", masker.secrets(*pickled("(*cookies)", 1, value))) == "no ***"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        _Account(_Login("anne", "s3cret")),
+        *(kind(user="anne", password="s3cret") for kind in (_Login, _Form, _Row)),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_finds_a_secret_inside_an_object(value: Any) -> None:
+    assert masker.secrets(*pickled("(logins)", [value])) == {"s3cret"}
+    assert masker.secrets(*pickled("(credentials)", value)) == {"anne", "s3cret"}
 
 
 @pytest.mark.parametrize("name", ["args", "kwargs"])

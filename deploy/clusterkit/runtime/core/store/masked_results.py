@@ -69,7 +69,7 @@ def _unnamed(request: Any) -> dict[str, str]:
     is_map = task in masker.MAPS
     has_values = is_map or args or request.get("argsrepr") not in (None, "", "()", "[]")
     called = masker.mapped_task(kwargs) if is_map else task
-    if not has_values or masker.sensitive_positions(request, called) is not None:
+    if not has_values or masker.sensitive_parameters(request, called) is not None:
         return {}
     names = ("task", "argsrepr", "kwargsrepr", parameters.HEADER)
     texts = masker.announced({name: request.get(name) for name in names}, (args, kwargs), is_received=True)

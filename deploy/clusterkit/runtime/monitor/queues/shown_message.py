@@ -32,22 +32,22 @@ class Shown:
         self._name(mapped)
         #: The values that a name identifies as secrets.
         self.recognized = masker.secrets(self._headers, payload)
-        unnamed = [args] if self._positions(task) is None else []
-        unnamed += [kwargs.get("it")] if mapped and self._positions(mapped) is None else []
+        unnamed = [args] if self._sensitive(task) is None else []
+        unnamed += [kwargs.get("it")] if mapped and self._sensitive(mapped) is None else []
         #: Those, and the positional values of unknown parameters.
         self.secrets = self.recognized + masker.values_of(unnamed)
 
     def _name(self, task: object) -> None:
         """Add the recorded parameters of ``task`` to the headers, unless the message has its own."""
         is_recorded = isinstance(task, str) and task in self._recorded
-        if is_recorded and masker.sensitive_positions(self._headers, task) is None:
+        if is_recorded and masker.sensitive_parameters(self._headers, task) is None:
             line = parameters.to_header({str(task): self._recorded[str(task)]})
             own = self._headers.get(parameters.HEADER) or ""
             self._headers = self._headers | {parameters.HEADER: f"{own}\n{line}"}
 
-    def _positions(self, task: object) -> tuple[int, ...] | None:
+    def _sensitive(self, task: object) -> masker.Sensitive | None:
         self._name(task)
-        return masker.sensitive_positions(self._headers, task)
+        return masker.sensitive_parameters(self._headers, task)
 
     def texts(self) -> tuple[str, str]:
         """Return what is shown for the `ARGUMENT_HEADERS`."""
@@ -68,6 +68,8 @@ class Shown:
     def _call(self, task: object, args: Any, kwargs: Any, options: Any) -> list[Any]:
         texts = [options.get(name) if isinstance(options, dict) else None for name in ARGUMENT_HEADERS]
         shown = MASK if hidden_arguments.mask(kwargs, texts[1]) else self._keywords(kwargs)
+        if isinstance(shown, dict) and (sensitive := self._sensitive(task)):
+            shown |= dict.fromkeys(sensitive.keywords(kwargs), MASK)
         if task in masker.MAPS and isinstance(shown, dict) and isinstance(items := kwargs.get("it"), list):
             mapped = masker.mapped_task(kwargs)
             shown["it"] = [
@@ -81,8 +83,8 @@ class Shown:
     def _positional(self, task: object, args: Any) -> Any:
         if not isinstance(args, list):
             return args and MASK
-        hidden = self._positions(task)
-        return [MASK if hidden is None or at in hidden else self.value(item) for at, item in enumerate(args)]
+        sensitive = self._sensitive(task) or masker.Sensitive(rest=0)  # any unknown parameter may be a secret
+        return [MASK if sensitive.has_position(at) else self.value(item) for at, item in enumerate(args)]
 
     def _keywords(self, value: Any) -> Any:
         return self.value(value) if isinstance(value, dict) else value and MASK
