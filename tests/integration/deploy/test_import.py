@@ -19,9 +19,11 @@ from typing import Any
 import pytest
 from celery import Celery, chord, group
 from celery.exceptions import TaskRevokedError
+from celery.schedules import crontab
+from redbeat import RedBeatSchedulerEntry
 from rich.console import Console
 
-from clusterkit.extras.imports import importing
+from clusterkit.extras.imports import importing, old_state
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, urls
@@ -32,6 +34,7 @@ from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.schedule_keys import PREFIX
 from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.servers.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 from tests.support.clusters.workers import ENTRY, Workers
@@ -87,18 +90,27 @@ def test_keeps_and_reports_what_it_cannot_forward_and_runs_no_revoked_task(
         server.lpush("celery", "not a message")
         wanted, revoked = (old.send_task(FIBONACCI, [10]).id for _ in range(2))
         old.send_task(FIBONACCI, ["x" * MAX_MESSAGE_SIZE])
+        unmarked = old.send_task(FIBONACCI, [10]).id
+        RedBeatSchedulerEntry("added", FIBONACCI, crontab(0, 0, month_of_year=1), [1], app=old).save()
     Celery(backend=url, set_as_current=False).backend.mark_as_revoked(revoked)
+    old_state.save(old_state.state_file(cluster.model, ServerUrl.parse(url, ""), "revoked"), [unmarked])
     server.client_kill_filter(_type="normal", skipme=True)  # the producer has stopped
 
     report, log = run(cluster, "--from", url, "--queue", "celery=cpu", code=7)
 
-    assert (report["waiting"], report["kept"]) == ({"celery": 2}, {"celery": 2})
+    assert (report["waiting"], report["kept"]) == ({"celery": 3}, {"celery": 2})
+    assert report["schedule"] == ["added"]
+    entry = RedBeatSchedulerEntry.from_key(f"{PREFIX}added", app=app)
+    assert (entry.task, entry.args) == (FIBONACCI, [1])
+    entry.delete()
+    assert run(cluster, "--from", url, "--queue", "celery=cpu", code=7)[0]["schedule"] == []
     assert "2 messages stay in the old queue celery" in log
     assert "other users of this machine can see the password" in log
     assert (server.llen("celery"), server.lindex("celery", -1)) == (2, "not a message")
     assert app.AsyncResult(wanted).get(timeout=WAIT_TIMEOUT) == 55
-    with pytest.raises(TaskRevokedError):
-        app.AsyncResult(revoked).get(timeout=WAIT_TIMEOUT)
+    for task_id in (revoked, unmarked):
+        with pytest.raises(TaskRevokedError):
+            app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT)
     discarded = f"Discarding revoked task: {FIBONACCI}[{revoked}]"
     logs = list((cluster.home / "log").glob("worker-cpu*.log"))
     eventually(lambda: any(discarded in log.read_text(errors="replace") for log in logs), what=discarded)
@@ -361,6 +373,10 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
         old.send(*(f"mix a{number}" for number in range(rounds)), "hold last")
         old.wait_for("last", *(f"a{number}.{part}" for number in range(rounds) for part in ("first", "link")))
 
+        old_broker = ServerUrl.parse(source, "")
+        revoke = ("-m", "celery", "--app", "importapp", "control", "revoke", "cancelled")
+        assert old.start("old.log", sys.executable, *revoke).wait(WAIT_TIMEOUT) == 0
+
         # Steps 1 and 3: deploy, and look at what there is to import.
         workers.launch(ENTRY, "--concurrency", "2", CLUSTERKIT_APP="importapp:app", **own)
         report, log = run(cluster, "--dry-run", code=4, **secret)
@@ -372,6 +388,7 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
             assert "were only counted" in counted
         assert report["chords"] == rounds
         assert "an old worker" in log
+        assert old_state.saved(old_state.state_file(cluster.model, old_broker, "revoked")) == ["cancelled"]
 
         # Step 4: stop the old workers. The import is refused while one of them finishes its task.
         request = importing.Request(ServerUrl.parse(source, ""), None, {QUEUE: QUEUE}, skips_results=True)

@@ -10,7 +10,6 @@ before recording it.
 
 import contextlib
 import fcntl
-import hashlib
 import time
 from collections import Counter
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,7 @@ lazy from collections.abc import Callable, Iterator, Sequence
 
 import redis.exceptions
 
+from clusterkit.extras.imports import old_state
 from clusterkit.extras.imports.import_needs import Lacks, Reviewer, names
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations.recovery.store_migration import Copier
@@ -154,12 +154,16 @@ class Import:
         self._unselected: dict[str, int] = {}
         # An app that keeps its own backend goes on using the old one.
         self._results = None if file.app_backend else request.results
+        self._revokes = old_state.state_file(cluster, request.broker, "revoked")
+        #: Where RedBeat may have its entries. By default it uses the broker.
+        self._stores = {str(url): url for url in (request.results, request.broker) if url and not url.is_amqp}
 
     def survey(self, *, dry_run: bool = False) -> Report:
         """Count what there is to import, and list the reasons why it cannot start.
 
-        A ``dry_run`` changes nothing, so on RabbitMQ it only counts. It precedes the migration, so running
-        old workers are only a warning. An import that nothing else prevents also reads classic queues.
+        A ``dry_run`` changes no message, so on RabbitMQ it only counts. It precedes the migration, so running
+        old workers are only a warning. Their revokes are saved for the import. An import that nothing else
+        prevents also reads classic queues.
         """
         report, request = Report(), self._request
         in_groups = False
@@ -170,9 +174,8 @@ class Import:
             if (has_others or not request.force) and (mistakes := self._source.mistakes()):
                 return Report(problems=mistakes)
             report.missing_queues |= set(filter(self._is_foreign, counts))
-            (report.warnings if dry_run or request.force else report.problems).extend(
-                self._source.obstacles()
-            )
+            obstacles = self._source.obstacles()
+            (report.warnings if dry_run or request.force else report.problems).extend(obstacles)
             is_starting = not (dry_run or report.problems or report.missing_queues)
             allowed = {Effect.NONE, Effect.FLAGGED} if is_starting else {Effect.NONE}
             unread = {queue for queue in counts if self._source.effect(queue) not in allowed}
@@ -203,7 +206,23 @@ class Import:
                 " stop the import only with Ctrl-C"
             )
         self._survey_results(report, in_groups=in_groups or bool(limited))
+        self._survey_state(report, has_workers=bool(obstacles))
         return report
+
+    def _survey_state(self, report: Report, *, has_workers: bool) -> None:
+        if has_workers and (revoked := old_state.revoked(self._request.broker)) is not None:
+            old_state.save(self._revokes, revoked)
+        if not self._revokes.exists():
+            report.warnings.append(
+                "no old worker has reported its revokes to this machine, so a task stays revoked only if its"
+                " result says so: run --dry-run just before you stop the old workers"
+            )
+        for server in self._stores.values():
+            for prefix in old_state.other_schedules(server):
+                (report.warnings if self._request.allow_missing else report.problems).append(
+                    f"{server} has RedBeat entries under the prefix {readable(prefix)}, which are not copied:"
+                    " add this app's entries on the cluster, and pass --allow-missing"
+                )
 
     def _survey_results(self, report: Report, *, in_groups: bool) -> None:
         copier = Copier(self._results, None, replicas=0) if self._results else None
@@ -251,10 +270,13 @@ class Import:
             progress.start(RESULTS)
             if copier:
                 copier.copy(progress.doing)
-                self._revoke(copier.revoked)
-                # Nodes handle commands in order, so a reply confirms the revokes.
-                if copier.revoked and (silent := unresponsive_nodes(cluster)):
-                    progress.notify(f"these nodes did not confirm the revoked tasks: {', '.join(silent)}")
+            # Nodes handle commands in order, so a reply confirms the revokes.
+            if self._revoke(copier) and (silent := unresponsive_nodes(cluster)):
+                progress.notify(f"these nodes did not confirm the revoked tasks: {', '.join(silent)}")
+            report.schedule = self._copy_schedule()
+            if report.schedule:
+                progress.notify(f"copied RedBeat's entries {names(report.schedule)}")
+            if copier:
                 progress.done(
                     f"{counted(copier.results, 'result')}, {counted(copier.chords, 'chord')}",
                     changed=bool(copier.size),
@@ -263,10 +285,9 @@ class Import:
             self._forward(Publisher(connection, cluster), copier, report, progress, idle)
             if copier:
                 copier.copy(progress.doing, everything=True)
-                self._revoke(
-                    copier.revoked
-                )  # a revoke outlasts only the delayed tasks that exist at the time
                 report.results, report.chords = copier.results, copier.chords
+            self._revoke(copier)  # a revoke outlasts only the delayed tasks that exist at the time
+            report.schedule += self._copy_schedule()  # the old producers may have added entries
             report.problems += [*self._lacking(report), *self._undecodable(report)]
             report.problems += copier.problems() if copier else ()
         report.warnings += self._left_out()
@@ -399,17 +420,28 @@ class Import:
                 next_step=f"{advice}, then run the same command to resume; see {GUIDE}",
             )
 
-    def _revoke(self, ids: list[str]) -> None:
-        """Revoke the tasks that the old workers had revoked: their messages are still on the old broker."""
+    def _revoke(self, copier: Copier | None) -> bool:
+        """Revoke the tasks that the old workers had revoked, and return whether there are any."""
+        ids = [*old_state.saved(self._revokes), *(copier.revoked if copier else ())]
         if ids:
             session.operator_app(self._cluster).control.revoke(ids)
+        return bool(ids)
+
+    def _copy_schedule(self) -> list[str]:
+        copied = old_state.state_file(self._cluster, self._request.broker, "schedule")
+        return [
+            name
+            for server in self._stores.values()
+            for name in old_state.copy_schedule(
+                server, self._store, copied, replicas=self._file.confirming_replicas
+            )
+        ]
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
         """Keep out another import from the same broker on this machine, which would duplicate messages."""
         broker = self._request.broker
-        name = hashlib.sha256(f"{broker} {broker.options.get('global_keyprefix')}".encode()).hexdigest()[:16]
-        with (self._cluster.state_dir / f"import-{name}.lock").open("w") as file:
+        with old_state.state_file(self._cluster, broker, "lock").open("w") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:

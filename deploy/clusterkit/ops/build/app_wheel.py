@@ -54,7 +54,7 @@ def make(  # noqa: PLR0913
     if source.kind == "git":
         folder = repository.fetch(source.location, target / "source")
     files = dependencies.files(folder, named, has_groups=bool(groups), optional=bool(source.requirements))
-    lock = next((path for path in files if path.name in requirements.LOCKS), None)
+    lock = next(filter(dependencies.is_lock, files), None)
     lists = tuple(path for path in files if path != lock)
     is_package, tools = plain_folder.is_package(folder), plain_folder.pyproject(folder).get("tool", {})
     if (lock and lock.name == "uv.lock") or (is_package and "uv" in tools and not lock):

@@ -21,7 +21,7 @@ lazy from collections.abc import Sequence
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build import conda, interpreter, plain_folder, wheels
+from clusterkit.ops.build import conda, interpreter, plain_folder, pylock, wheels
 from clusterkit.ops.build.plain_folder import pyproject
 from clusterkit.ops.build.requirements import LOCKS
 from clusterkit.ops.build.tools import ToolError, run
@@ -37,6 +37,11 @@ _POETRY_PYTHON: Final = (
     " from poetry.core.version.helpers import format_python_constraint as show;"
     " print(show(parse(sys.argv[1])))"
 )
+
+
+def is_lock(path: Path) -> bool:
+    """Return whether ``path`` is named like a lock file."""
+    return path.name in LOCKS or pylock.is_named(path.name)
 
 
 def files(
@@ -56,7 +61,7 @@ def files(
             f"dependency_files: {missing[0]} does not exist",
             next_step="correct the path, which starts at the folder that app_source names",
         )
-    if len(locks := [path.name for path in paths if path.name in LOCKS]) > 1:
+    if len(locks := [path.name for path in paths if is_lock(path)]) > 1:
         raise ReleaseError(
             f"app_source: {folder} has several lock files: {', '.join(locks)}",
             next_step="choose one in the inventory: "
@@ -80,6 +85,10 @@ def files(
         "Pipfile.lock": is_plain and _pipfile(folder),
     }
     paths = tuple(folder / name for name, applies in defaults.items() if applies)[:1]
+    # A tool's own lock file has precedence, because pylock.toml is then its export. The list stays, so that
+    # a dependency which was added after locking is refused.
+    if (folder / "pylock.toml").is_file() and not any(map(is_lock, paths)):
+        paths += (folder / "pylock.toml",)
     if paths or optional or has_groups or not is_plain:
         return paths
     raise ReleaseError(
@@ -149,6 +158,8 @@ def required_python(lock: Path | None) -> str:
 
     On another Python, the markers of the exported requirements would leave out packages without an error.
     """
+    if lock and pylock.is_named(lock.name):
+        return str(pyproject(lock.parent, lock.name).get("requires-python", ""))
     if lock and lock.name == "Pipfile.lock":
         version = _pipfile(lock.parent).get("requires", {})
         match = re.match(r"3\.\d+", version.get("python_version") or version.get("python_full_version", ""))
@@ -160,15 +171,17 @@ def required_python(lock: Path | None) -> str:
     return ""
 
 
-def export(app: App, python: str, excluded: Sequence[str]) -> str:
+def export(app: App, target: wheels.Target, excluded: Sequence[str]) -> str:
     """Return the app's lock file, if any, as a requirements file with hashes, for its extras and groups.
 
-    ``python`` is the hosts' version. Raise `ReleaseError` if the lock file is stale, or its tool fails.
+    Raise `ReleaseError` if the lock file is stale, or its tool fails.
     """
     if not (app.lock and app.folder):
         return ""
+    extras, python = re.findall(r"[\w.-]+", app.extras), target.python
+    if pylock.is_named(app.lock.name):
+        return pylock.export(app.lock, target, extras, app.groups)
     tool, folder, is_locked = LOCKS[app.lock.name], app.folder, app.lock.exists()
-    extras = re.findall(r"[\w.-]+", app.extras)
     command = [tool] if tool == "uv" else [_python(tool), "-Im", tool]
     check: list[str] = []
     if tool == "uv":  # the resolver takes local packages from pyproject.toml

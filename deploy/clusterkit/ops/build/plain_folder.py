@@ -15,6 +15,7 @@ lazy from collections.abc import Collection, Iterator, Sequence
 from clusterkit.ops.build import project
 from clusterkit.ops.build.tools import ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory import env_files
 from clusterkit.ops.inventory.loader import source_files
 from clusterkit.runtime.core.config.app_setup import APP_FOLDER
 
@@ -112,14 +113,9 @@ def ignored(folder: Path) -> frozenset[Path]:
     return private.union(folder / name for name in listed.split("\0") if name.strip("./"))
 
 
-def dotenv_paths(folder: Path) -> list[Path]:
-    """Return the paths named `.env` in ``folder`` and in its direct subfolders."""
-    return [*folder.glob(".env"), *folder.glob("*/.env")]
-
-
 def left_out(folder: Path, private: Collection[Path]) -> list[str]:
     """Return the paths in ``folder`` that the app's wheel omits: the ``private`` paths and `.env` files."""
-    paths = {*private, *dotenv_paths(folder)}
+    paths = {*private, *env_files.paths_in(folder)}
     return sorted(
         f"{path.relative_to(folder)}{'/' if path.is_dir() else ''}"
         for path in paths

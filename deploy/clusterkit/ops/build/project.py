@@ -23,7 +23,7 @@ _TOP_LEVEL_ARTIFACTS: Final = {"build", "dist", "venv"}
 EXPORT_RECORD: Final = ".clusterkit-export"
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.
 _BUILD_FILES: Final = re.compile(
-    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/pyproject\.toml|/Pipfile|\.lock)"
+    r".*(\.dist-info/METADATA|/requirements[^/]*(/[^/]*)?\.txt|/py(project|lock[^/]*)\.toml|/Pipfile|\.lock)"
 )
 _PASSWORD: Final = re.compile(r"://[^/\s@:]*:(?!\$\{|\$[A-Z_]+@)[^/\s@]+@")
 _IGNORED: Final = (

@@ -112,7 +112,7 @@ class Resolver:
         self._overridden = {canonicalize_name(Requirement(override).name) for override in additions.overrides}
         #: Name -> version of the app's own dependencies, once they have been resolved alone.
         self._own: dict[str, str] | None = None
-        self._exported = dependencies.export(app, target.python, additions.excluded)
+        self._exported = dependencies.export(app, target, additions.excluded)
         self._locked = [(canonicalize_name(name), *rest) for name, *rest in _LOCKED.findall(self._exported)]
         self.hashes = Hashes(app, self._exported)
 

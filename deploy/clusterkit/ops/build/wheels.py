@@ -197,7 +197,10 @@ def best_file(files: list[IndexFile], target: Target) -> IndexFile | None:
 
     Return None if there is neither, or if that file has no SHA-256 hash.
     """
-    offers = {tag: file for file in files if file.is_wheel for tag in parse_wheel_filename(file.name)[3]}
+    by_build = sorted(
+        (file for file in files if file.is_wheel), key=lambda file: parse_wheel_filename(file.name)[2]
+    )
+    offers = {tag: file for file in by_build for tag in parse_wheel_filename(file.name)[3]}
     sdist = next((file for file in files if not file.is_wheel), None)
     best = next((offers[tag] for tag in _tags(target) if tag in offers), sdist)
     return best if best and re.fullmatch("[0-9a-f]{64}", best.sha256) else None

@@ -1,9 +1,10 @@
 """Apply the compatibility report (`runtime.release.checks.report`) to a deployment."""
 
+from pathlib import Path
 lazy from collections.abc import Callable, Mapping
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory import omitted
+from clusterkit.ops.inventory import env_files, omitted
 from clusterkit.runtime.release.checks.findings import RULES
 from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE, Report
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -29,9 +30,21 @@ def of(cluster: Cluster, manifests: Mapping[str, Manifest], record: Record | Non
     common: Manifest = {
         "memory": max(manifest.get("memory", 0) for manifest in manifests.values()),
         "defaults_by_host": {host: manifest.get("defaults", {}) for host, manifest in manifests.items()},
+        "dotenv_only": dotenv_only(cluster),
     }
     on_hosts = (manifest | common for manifest in manifests.values())
     return Report.of(cluster, *on_hosts, known=known, is_first=is_first)
+
+
+def dotenv_only(cluster: Cluster) -> list[str]:
+    """Return the names of the variables that the app's `.env` files set, and that no service gets."""
+    if cluster.app.kind in {"git", "index", "wheel"}:
+        return []
+    names = env_files.names_in(env_files.paths_in(Path(cluster.app.location)))
+    names -= env_files.names_in(cluster.root / Path(file).expanduser() for file in cluster.env_file)
+    for place in (cluster, *cluster.worker_nodes):
+        names -= {*place.environment, *place.secrets}
+    return sorted(filter(env_files.is_passed, names))
 
 
 def refuse_errors(report: Report, *, is_back: bool = False) -> None:

@@ -20,7 +20,7 @@ _IGNORED: Final = re.compile(
     r"\..*|#.*#|.*~|4913|sed\w{6}|.*___jb_\w+___|.*\.(sw[a-p]|tmp|bak|orig|log|pid|(sqlite3?|db)(-\w+)?)"
 )
 _DEPENDENCY_FILES: Final = (
-    *("pyproject.toml", "setup.py", "setup.cfg", "Pipfile", *requirements.LOCKS),
+    *("pyproject.toml", "setup.py", "setup.cfg", "Pipfile", "pylock.toml", *requirements.LOCKS),
     *("requirements*.txt", "requirements/*.txt"),
 )
 #: Milliseconds between yields of `changes`, and the maximum time to debounce file events.

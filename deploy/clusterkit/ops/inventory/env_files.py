@@ -1,11 +1,12 @@
 """Read the `.env` files that the inventory key `env_file` or a Compose service names."""
 
+import contextlib
 import io
 import os
 import re
 from collections import ChainMap
 from typing import Final
-lazy from collections.abc import Mapping
+lazy from collections.abc import Iterable, Mapping
 lazy from pathlib import Path
 
 lazy from dotenv import parser
@@ -112,6 +113,24 @@ def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
                 f"{path}:{number}: {name} refers to an unset variable: set it, or use single quotes for a `$`"
             )
     return values
+
+
+def paths_in(folder: Path) -> list[Path]:
+    """Return the paths named `.env` in ``folder`` and in its direct subfolders."""
+    return [*folder.glob(".env"), *folder.glob("*/.env")]
+
+
+def names_in(paths: Iterable[Path]) -> set[str]:
+    """Return the variables that the readable files among ``paths`` set. Invalid lines are skipped."""
+    names = set[str]()
+    for path in paths:
+        with contextlib.suppress(PermissionError):
+            if path.is_file():  # not a virtual environment, or a password manager's pipe
+                text = _ASSIGNMENT.sub(r"\1=\2", path.read_text("utf-8-sig", "replace"))
+                names.update(
+                    line.key for line in parser.parse_stream(io.StringIO(text)) if line.key and line.value
+                )
+    return names
 
 
 def is_passed(name: str) -> bool:

@@ -23,16 +23,16 @@ class ScheduleEntry:
     """The next due time, as a Unix timestamp."""
 
 
-def read(store: redis.Redis) -> list[ScheduleEntry]:
+def read(store: redis.Redis, prefix: str = PREFIX) -> list[ScheduleEntry]:
     """Return all schedule entries. ``store`` must have ``decode_responses=True``. Redis errors propagate."""
-    due: dict[str, float] = dict(store.zrange(DUE, 0, -1, withscores=True))  # type: ignore[arg-type]
+    due: dict[str, float] = dict(store.zrange(f"{prefix}:schedule", 0, -1, withscores=True))  # type: ignore[arg-type]
     keys = sorted(
-        key for key in store.scan_iter(f"{PREFIX}*", SCAN_COUNT) if not key.startswith(f"{PREFIX}:")
+        key for key in store.scan_iter(f"{prefix}*", SCAN_COUNT) if not key.startswith(f"{prefix}:")
     )
     entries = []
     for key in keys:
         fields: Any = store.hgetall(key)
-        entries.append(ScheduleEntry(key.removeprefix(PREFIX), dict(fields), due.get(key)))
+        entries.append(ScheduleEntry(key.removeprefix(prefix), dict(fields), due.get(key)))
     return entries
 
 

@@ -4,7 +4,7 @@ import contextlib
 import ssl
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 lazy from collections.abc import Iterator
 
 import redis
@@ -99,16 +99,48 @@ class ServerUrl:
             "ssl_check_hostname": verifies and given.get("ssl_check_hostname", "").lower() != "false",
         }
 
-    def redis(self) -> Any:
-        """Return a client of the Redis server, or of the master that the Sentinels name."""
+    @property
+    def kombu_url(self) -> str:
+        """The URL for kombu, with its password. `celery_settings` has the options."""
+        login = f"{quote(self.username, safe='')}:{quote(self.password, safe='')}@" if self.password else ""
+        scheme, path = _WITHOUT_TLS.get(self.scheme, self.scheme), quote(self.path, safe="")
+        hosts = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.hosts)
+        return ";".join(f"{scheme}://{login}{host}/{path}" for host in hosts)
+
+    @property
+    def amqp_tls(self) -> dict[str, Any]:
+        """py-amqp's form of `tls`."""
+        tls = {name.removeprefix("ssl_"): value for name, value in self.tls.items()}
+        if tls.pop("check_hostname", False):
+            tls["server_hostname"] = self.hosts[0][0]
+        return tls
+
+    def celery_settings(self) -> dict[str, Any]:
+        """Return the settings with which a Celery app sends control commands through `kombu_url`."""
+        options: dict[str, Any] = {
+            name: self.options[name] for name in (*_KEYS, "master_name") if name in self.options
+        }
+        options["sentinel_kwargs"] = self._sentinel_login | ({"ssl": True, **self.tls} if self.tls else {})
+        return {
+            "broker_url": self.kombu_url,
+            "broker_use_ssl": (self.amqp_tls if self.is_amqp else self.tls) or False,
+            "broker_transport_options": options,
+            "control_queue_exclusive": self.is_amqp,  # RabbitMQ 4.3 refuses other transient queues
+        }
+
+    @property
+    def _sentinel_login(self) -> dict[str, Any]:
+        return {name: self.options.get(f"sentinel_{name}") for name in ("username", "password")}
+
+    def redis(self, **options: Any) -> Any:
+        """Return a client of the Redis server, or of the master that the Sentinels name, with ``options``."""
         common: dict[str, Any] = {"socket_timeout": TIMEOUT, "protocol": 2, "retry": Retry(NoBackoff(), 0)}
         common |= {"ssl": True, **self.tls} if self.tls else {}
         own: dict[str, Any] = {"username": self.username or None, "password": self.password or None}
-        own["db"] = int(self.path)
+        own |= {"db": int(self.path), **options}
         if self.scheme != "sentinel":
             return redis.Redis(*self.hosts[0], **common | own)
-        login = {name: self.options.get(f"sentinel_{name}") for name in ("username", "password")}
-        sentinels: Any = redis.Sentinel(self.hosts, sentinel_kwargs=common | login)
+        sentinels: Any = redis.Sentinel(self.hosts, sentinel_kwargs=common | self._sentinel_login)
         return sentinels.master_for(self.options["master_name"], **common | own)
 
     @contextlib.contextmanager

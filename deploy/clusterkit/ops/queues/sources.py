@@ -101,15 +101,12 @@ def opened(url: ServerUrl, names: Collection[str], *, complete: bool) -> Iterato
         with url.redis() as client:
             yield RedisSource(client, url, names)
         return
-    tls = {name.removeprefix("ssl_"): value for name, value in url.tls.items()}
     host, port = url.hosts[0]
-    if tls.pop("check_hostname", False):
-        tls["server_hostname"] = host
     connection = amqp.Connection(
         f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         *(url.username or "guest", url.password or "guest"),
         virtual_host=url.path,
-        ssl=tls or False,
+        ssl=url.amqp_tls or False,
         connect_timeout=TIMEOUT,
         socket_settings=SOCKET_SETTINGS,
     )

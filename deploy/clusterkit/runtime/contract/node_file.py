@@ -19,6 +19,8 @@ NODE_FILE: Final = "node.json"
 EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
 #: Has the `NodeFile.digest` in the processes of an external node.
 DIGEST_VARIABLE: Final = "CLUSTERKIT_NODE_DIGEST"
+#: The top-level keys that the inventory leaves to the app, separated by spaces.
+OMITTED_VARIABLE: Final = "CLUSTERKIT_OMITTED_KEYS"
 #: ``$CLUSTERKIT_RELEASE`` of an external node that sets none. It does not identify a version of the app.
 UNNAMED_RELEASE: Final = "external"
 
@@ -71,7 +73,9 @@ class NodeFile:
 
     def digest(self) -> str:
         """Return a checksum of the variables and options, by which the status finds outdated replicas."""
-        parts = [self.environment, self.secrets, self.options, self.settings.get("concurrency")]
+        # That variable changes nothing in a node that has started.
+        variables = {name: value for name, value in self.environment.items() if name != OMITTED_VARIABLE}
+        parts = [variables, self.secrets, self.options, self.settings.get("concurrency")]
         return f"{zlib.crc32(json.dumps(parts, sort_keys=True).encode()):08x}"
 
     def text(self) -> str:

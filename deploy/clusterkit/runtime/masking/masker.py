@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from datetime import date
 from enum import Enum
-from itertools import chain, compress, islice, repeat
+from itertools import chain, compress, islice, repeat, takewhile
 from numbers import Number
 from pathlib import Path
 from types import ModuleType
@@ -380,12 +380,13 @@ def sensitive_parameters(headers: Any, task: object) -> Sensitive | None:
 def _sensitive(text: str) -> Sensitive | None:
     if not text:
         return None
-    known = parameters.Parameters.parse(text)
-    stars = {mark for mark, name in re.findall(r"(\*+)(\w+)", text) if is_sensitive(name)}
+    words = [word.partition("=")[0] for word in text.strip("()").split(", ") if word != "/"]
+    positional = list(takewhile(lambda word: not word.startswith("*"), words))
+    stars = {word.count("*") for word in words if is_sensitive(word)}
     sensitive = Sensitive(
-        tuple(position for position, name in enumerate(known.positional) if is_sensitive(name)),
-        len(known.positional) if "*" in stars else sys.maxsize,
-        known.keywords if "**" in stars else None,
+        tuple(position for position, name in enumerate(positional) if is_sensitive(name)),
+        len(positional) if 1 in stars else sys.maxsize,
+        frozenset(words) if 2 in stars else None,  # noqa: PLR2004 - as in `**credentials`
     )
     return _NONE_SENSITIVE if sensitive == _NONE_SENSITIVE else sensitive
 

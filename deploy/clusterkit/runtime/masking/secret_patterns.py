@@ -176,6 +176,8 @@ def _is_secret_name(name: re.Match[str]) -> bool:
     stem = name[0].lower()
     if stem not in {"key", "keys", "pass"}:
         return True
+    if name[0].isupper() and name.string[name.end() : name.end() + 1].isupper():  # as in SEO_KEYWORDS
+        return False
     return not _HARMLESS.search(name.string, max(name.start() - 15, 0), name.end() - (stem == "keys"))
 
 

@@ -26,7 +26,7 @@ def _compatibility(file: ClusterFile, node: NodeFile, found: Manifest, previous:
         judged["signatures"] = {**found["signatures"], "schedule": {}}
     cluster = review.exported(file, node.settings, node.auto)
     known = Report.of(cluster, previous).marks() if previous["tasks"] else None
-    return Report.of(cluster, judged, known=known)
+    return Report.of(cluster, judged, known=known, is_first=known is None)
 
 
 def _changes(file: ClusterFile, node: NodeFile, found: Manifest, previous: Manifest, *, advice: bool) -> str:

@@ -61,20 +61,22 @@ def load(name: str) -> Celery:
     return attach(app)
 
 
-def warn_of_overrides(app: Celery, node: str) -> None:
+def check_settings(app: Celery, node: str) -> None:
     """Log the overridden settings of ``app`` on the external ``node`` (`launch.EXTERNAL`).
 
-    For nodes on hosts, the deployment shows them.
+    Exit if one of them loses data or gives a wrong result. For nodes on hosts, the deployment does both.
     """
     from clusterkit.runtime.release.checks import review, rules  # noqa: PLC0415 - as in `load`
     from clusterkit.runtime.release.checks.collect import settings  # noqa: PLC0415 - as in `load`
 
     cluster = review.exported(app.conf.clusterkit_cluster_file, **json.loads(node))
     for finding in rules.of_settings(cluster, settings.of(app, {})):
-        if finding.id not in cluster.accepted_findings:
-            logging.getLogger(__name__).warning(
-                "%s: %s", finding.id, "\n  ".join([finding.title, *finding.subjects])
-            )
+        if finding.id in cluster.accepted_findings:
+            continue
+        text = "\n  ".join([f"{finding.id}: {finding.title}", *finding.subjects])
+        if finding.harm:
+            sys.exit(report(BadInputError(text, next_step=f"{finding.fix}; then {EXPORT_AGAIN}")))
+        logging.getLogger(__name__).warning("%s", text)
 
 
 def check_cluster_version(app: Celery) -> None:

@@ -21,4 +21,4 @@ app = user_app.load(os.environ["CLUSTERKIT_APP"])
 user_app.connect_other_apps(app)
 if node := os.environ.get(EXTERNAL):
     user_app.check_cluster_version(app)
-    user_app.warn_of_overrides(app, node)
+    user_app.check_settings(app, node)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+import subprocess
 
 import pytest
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.state.sharing import layer
-from tests.component.ops.build.test_locks import MAIN, SHAPES, shop  # noqa: F401 - the fixture
+from tests.component.ops.build.test_locks import MAIN, SHAPES, UV, shop  # noqa: F401 - the fixture
 from tests.component.ops.build.test_wheelhouse import sdist, wheel
 
 # ruff: noqa: F811 - the fixture
@@ -35,6 +36,11 @@ def lock(shop, source):
     if source == "--hash":
         (shop.folder / "base.txt").write_text("\n".join(hashed(shop, *pin.split("==")) for pin in MAIN))
         require(shop, "-r base.txt")
+    elif source == "pylock":
+        shop.lock(*SHAPES["uv"])
+        export = [UV, "export", "--quiet", "--frozen", "--no-dev", "--output-file", "pylock.toml"]
+        subprocess.run(export, cwd=shop.folder, check=True)
+        (shop.folder / "uv.lock").unlink()
     else:
         shop.lock(*SHAPES[source])
 
@@ -58,7 +64,7 @@ def shipped(shop, name):
     return {member: file.read() for member, file in layer.members(shop.top / "release.tar", f"{name}-")}
 
 
-@pytest.mark.parametrize("source", ["uv", "poetry", "pipenv", "--hash"])
+@pytest.mark.parametrize("source", ["uv", "poetry", "pipenv", "pylock", "--hash"])
 def test_skips_an_extra_wheel_and_refuses_a_replaced_file(shop, source):
     lock(shop, source)
     listed = (shop.top / "files" / VARNISH).read_bytes()

@@ -116,12 +116,12 @@ def test_rollback_only_notifies(deployments: Deployments) -> None:
 
 def test_hook_output_is_shown_and_audited_without_secrets(deployments: Deployments) -> None:
     deployments.deploy("r1")
-    assert "before Århus #1 ***" in deployments.printed.getvalue()
+    assert "before Århus #1 ***<TOKEN>" in deployments.printed.getvalue()
     assert [(entry["hook"], entry["code"]) for entry in deployments.audit] == [
         ("before_release", 0),
         ("after_release", 0),
     ]
-    assert deployments.audit[0]["output"] == "before Århus #1 ***\n"
+    assert deployments.audit[0]["output"] == "before Århus #1 ***<TOKEN>\n"
 
 
 def test_failed_hook_stops_the_release_before_activation(deployments: Deployments) -> None:
@@ -130,10 +130,10 @@ def test_failed_hook_stops_the_release_before_activation(deployments: Deployment
         deployments.deploy("r1")
     assert str(caught.value) == (
         "release r1 was not activated: hook before_release: `echo no table $TOKEN; exit 3` failed with"
-        " exit code 3:\n  no table ***"
+        " exit code 3:\n  no table ***<TOKEN>"
     )
     assert deployments.events == ["failure"]
-    assert deployments.audit[0]["output"] == "no table ***\n"
+    assert deployments.audit[0]["output"] == "no table ***<TOKEN>\n"
     assert deployments.notifications[-1]["outcome"] == "failed"
 
 

@@ -188,4 +188,4 @@ def test_commands_wait_for_those_of_a_deployment_that_was_killed(tmp_path: Path)
 def test_a_hook_reads_a_secret_file_whose_content_is_redacted(tmp_path: Path) -> None:
     variables = {"KEY": file_value(KEY.encode())}
     (result,) = run('wc -l <"$KEY"; cat "$KEY"', directory=tmp_path, variables=variables, secrets=["KEY"])
-    assert result.output == "3\n***"
+    assert result.output == "3\n***<KEY>"

@@ -14,7 +14,7 @@ from clusterkit.ops.cli import options
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report
 from clusterkit.ops.operations.deploy import check
-from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.release.checks import review, rules
 from clusterkit.runtime.release.checks.report import Report
@@ -162,11 +162,11 @@ def test_names_the_variables_that_only_a_dotenv_file_sets(inventory: Inventory, 
     inventory.write(
         f"celery_app: shop\napp_source: {source}\nenvironment: {{A: a}}\nsecrets: {{B: {{variable: B}}}}"
     )
-    environment = AppEnvironment({"scheduler": {"A": "a", "B": "b"}})
-    assert not check.dotenv_only(inventory.load(), environment)
-    (source / ".env").write_text('A=1\nB=2\n# C=3\nexport VAT = 20\nKEY="first\nsecret=part"\nEMPTY=\n')
-    names = check.dotenv_only(inventory.load(), environment)
-    assert subjects("dotenv-only", inventory.load(), {"dotenv_only": names}) == ["KEY, VAT"]
+    assert not app_report.dotenv_only(inventory.load())
+    (source / ".env").write_text('A=1\nB=2\n# C=3\nexport VAT = 20\nKEY="first\nsecret=part"\nEMPTY=\nPATH=.')
+    cluster = inventory.load()
+    report = app_report.of(cluster, {"": {"tasks": {"a": ""}}}, Record.load(cluster))
+    assert [(error.id, error.subjects) for error in report.errors] == [("dotenv-only", ("KEY, VAT",))]
 
 
 def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inventory) -> None:

@@ -11,11 +11,14 @@ from celery import Celery
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report, app_settings
+from clusterkit.ops.config.roles import scheduler
 from clusterkit.ops.init import scaffold
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.configuration import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.node_file import OMITTED_VARIABLE
+from clusterkit.runtime.release import user_app
 from clusterkit.runtime.release.checks.collect import facts, settings
 
 if TYPE_CHECKING:
@@ -46,6 +49,7 @@ FOLLOWED = [
 REFUSED = [
     ({"result_expires": None}, {}, "results-expire", "23e276b4"),
     ({"result_backend": "db+sqlite:///results.db"}, {}, "replaced-result-backend", "588bedcf"),
+    ({}, {"weakened": {"task_acks_late": "False"}}, "weakened-settings", "41ab6dea"),
     ({}, {"early_redbeat": True}, "redbeat-at-import", "efd718f4"),
     ({}, {"source": {"data": ["DATABASES['default']: db.sqlite3"]}}, "data-in-release", "0944ad50"),
     (
@@ -104,6 +108,32 @@ def test_a_new_cluster_refuses_what_it_cannot_follow(
         deploy(inventory.load(), manifest_of(own, other))
     inventory.settings(accepted_findings=f"accepted_findings: [{name}]")
     assert deploy(inventory.load(), manifest_of(own, other)) == {}
+
+
+@pytest.mark.parametrize(
+    ("own", "name", "line"),
+    [
+        (DATABASE, "replaced-result-backend", "result_backend: cluster"),
+        ({"result_expires": None}, "results-expire", "result_expires: 600"),
+        ({"beat_scheduler": "shop:Clock"}, "replaced-scheduler", "beat_scheduler: cluster"),
+    ],
+)
+def test_an_external_node_starts_only_once_the_inventory_decides(  # noqa: PLR0913, PLR0917
+    inventory: Inventory, monkeypatch: Any, capsys: Any, own: Any, name: str, line: str
+) -> None:
+    def start() -> None:
+        exported = scheduler.node_file(inventory.load())
+        monkeypatch.setenv(OMITTED_VARIABLE, exported.environment[OMITTED_VARIABLE])
+        app = Celery("unit", set_as_current=False)
+        app.conf.update(own)
+        join(configure(app), FILE)
+        user_app.check_settings(app, json.dumps({"settings": exported.settings, "auto": exported.auto}))
+
+    with pytest.raises(SystemExit):
+        start()
+    assert name in capsys.readouterr().err
+    inventory.settings(**{line.partition(":")[0]: line})
+    start()
 
 
 @pytest.mark.parametrize(("own", "other", "keys"), [case[:3] for case in FOLLOWED])

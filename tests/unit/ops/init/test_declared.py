@@ -234,7 +234,7 @@ def test_env_files_yield_to_later_ones_and_to_the_inventory(tmp_path: Path) -> N
     assert set(playbook.app_secrets(cluster, {"cluster_app_environments": environment.to_ansible()})) == {
         "x${A}y"
     }
-    assert check.dotenv_only(cluster, environment) == ["PYTHONPATH"]
+    assert not app_report.dotenv_only(cluster)
 
     (tmp_path / ".env").write_text("A=1\n\nTOKEN hidden")
     (tmp_path / "more.env").unlink()
@@ -343,7 +343,7 @@ def test_no_worker_gets_remap_sigterm(tmp_path: Path) -> None:
     assert "Procfile:1: REMAP_SIGTERM, which would make" in detect(tmp_path).declared.omitted[0]
     scaffold.init(tmp_path)
     cluster = loader.load("local", tmp_path)
-    assert check.dotenv_only(cluster, app_environment.load(cluster)) == ["REMAP_SIGTERM"]
+    assert "REMAP_SIGTERM" not in app_environment.load(cluster).of("scheduler")
     with (tmp_path / "deploy/clusters/local/group_vars/all.yml").open("a") as settings:
         settings.write("worker_nodes: [{name: more, environment: {REMAP_SIGTERM: SIGQUIT}}]\n")
     with pytest.raises(ClusterkitError, match="kill its running tasks"):

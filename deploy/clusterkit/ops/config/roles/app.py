@@ -8,7 +8,7 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import File, Service, fingerprint
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
+from clusterkit.runtime.contract.node_file import OMITTED_VARIABLE, UNNAMED_RELEASE, NodeFile
 from clusterkit.runtime.core.config import app_setup
 from clusterkit.runtime.masking import masker
 from clusterkit.runtime.release import environment
@@ -36,6 +36,7 @@ def node_file(
         "CLUSTERKIT_SERVICE": name,
         "PYTHONUNBUFFERED": "1",
         app_setup.VARIABLE: cluster.app_setup,
+        OMITTED_VARIABLE: " ".join(cluster.omitted.get("", ())),
     }
     if cluster.accepted_findings:
         kit[review.ACCEPTED_VARIABLE] = " ".join(cluster.accepted_findings)

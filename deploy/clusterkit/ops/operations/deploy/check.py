@@ -1,20 +1,17 @@
 """Report how an app would behave on a cluster, by starting it on this machine. No host is contacted."""
 
-import contextlib
-import io
 import os
 import re
 import shutil
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final
 lazy from collections.abc import Callable
+lazy from pathlib import Path
 
-lazy from dotenv.parser import parse_stream
 lazy from rich.console import Console
 
-from clusterkit.ops.build import plain_folder, release, wheelhouse
+from clusterkit.ops.build import release, wheelhouse
 from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
@@ -88,7 +85,6 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
             progress.notify(*built.notes)  # a file that was left out may be the cause
             raise
         manifest["build_notes"] = list(built.notes)
-        manifest["dotenv_only"] = dotenv_only(cluster, environment)
         manifest.update(left_in_compose(cluster, environment))
         releases = _here(cluster).state_dir / "releases"
         if static or app_report.of(cluster, {"": manifest}, Record.load(cluster)).errors:
@@ -110,20 +106,6 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         tuple(outcome.started),
         tuple(outcome.untried),
     )
-
-
-def dotenv_only(cluster: Cluster, environment: AppEnvironment) -> list[str]:
-    """Return the names of the variables that the app's `.env` files set, and that no service gets."""
-    paths = [cluster.root / Path(file).expanduser() for file in cluster.env_file]
-    if cluster.app.kind not in {"git", "index", "wheel"}:
-        paths += plain_folder.dotenv_paths(Path(cluster.app.location))
-    names = set[str]()
-    for path in paths:
-        with contextlib.suppress(PermissionError):
-            if path.is_file():  # not a virtual environment, or a password manager's pipe
-                lines = parse_stream(io.StringIO(path.read_text(errors="replace")))
-                names.update(line.key for line in lines if line.key and line.value)
-    return sorted(names.difference(*environment.services.values()))
 
 
 def left_in_compose(cluster: Cluster, environment: AppEnvironment) -> Manifest:

@@ -9,6 +9,8 @@ import os
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.node_file import OMITTED_VARIABLE
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -28,6 +30,7 @@ def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -
     slots = size["max"] if isinstance(size, dict) else size
     if size == "auto":
         slots = auto["per_core"] + auto["plus"]
+    omitted = os.environ.get(OMITTED_VARIABLE)
     return SimpleNamespace(
         **vars(file),
         worker_nodes=[
@@ -35,7 +38,7 @@ def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -
         ]
         if settings
         else [],
-        omitted={},
+        omitted={} if omitted is None else {"": dict.fromkeys(omitted.split())},
         derivation=None,
         service_backend="external",
         result_backend="app" if file.app_backend else "cluster",
@@ -45,7 +48,7 @@ def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -
 
 
 def is_omitted(cluster: Cluster, key: str) -> bool:
-    """Return whether the inventory leaves the top-level ``key`` to the app. An external node cannot tell."""
+    """Return whether the inventory leaves the top-level ``key`` to the app."""
     return key in cluster.omitted.get("", {})
 
 

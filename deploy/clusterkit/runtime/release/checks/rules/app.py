@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.runtime.release.checks import signatures
-from clusterkit.runtime.release.checks.findings import Fix, defect, rule
+from clusterkit.runtime.release.checks.findings import Fix, Harm, defect, rule
 from clusterkit.runtime.util.tested import describe_tested, describe_tested_libraries
 
 if TYPE_CHECKING:
@@ -174,10 +174,14 @@ def unknown_scheduled_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
     fix="if the file's values are meant for this cluster, name it in `env_file` in the cluster's own"
     " group_vars/all.yml; otherwise add the variables to `environment` or `secrets`, and accept this finding",
 )
-def dotenv_only(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """`.env` files are not deployed. `env_file` passes their variables, except search paths like `PATH`."""
+def dotenv_only(_: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
+    """`.env` files are not deployed, so the app would run with the defaults in its code.
+
+    This is an error, unless the deployed release has it too.
+    """
     if names := manifest.get("dotenv_only"):
         yield ", ".join(names)
+        yield Harm()
 
 
 @rule(

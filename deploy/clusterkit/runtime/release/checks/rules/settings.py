@@ -130,10 +130,14 @@ def replaced_scheduler(cluster: Cluster, manifest: Manifest) -> Iterator[str | H
     "the app changes these settings after it calls configure(), so tasks can be lost",
     fix="call configure(app) after the app's own configuration",
 )
-def weakened_settings(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """A setting that the app assigns after `clusterkit.runtime.configure` replaces the safe value."""
-    if not cluster.stock:
-        yield from (f"{name} = {value}" for name, value in manifest.get("weakened", {}).items())
+def weakened_settings(cluster: Cluster, manifest: Manifest) -> Iterator[str | Harm]:
+    """A setting that the app assigns after `clusterkit.runtime.configure` replaces the safe value.
+
+    This is an error, unless the deployed release has it too.
+    """
+    if not cluster.stock and (weakened := manifest.get("weakened")):
+        yield from (f"{name} = {value}" for name, value in weakened.items())
+        yield Harm()
 
 
 @rule(
