@@ -56,8 +56,19 @@ def encode(value: Any, form: Callable[[bytes], Any] | None = None) -> dict[str, 
     ``form`` returns what stands for the bytes, in place of Base64.
     """
     fields = describe(value)
+    if value.dtype.names:  # a view of some columns still has the others' bytes, as padding
+        whole, value = value, sys.modules["numpy"].zeros(value.shape, value.dtype)
+        _copy_fields(whole, value)
     data = value.tobytes(fields["order"])[: value.nbytes]  # NumPy pads an empty string
     return {**fields, "data": form(data) if form else binascii.b2a_base64(data, newline=False).decode()}
+
+
+def _copy_fields(source: Any, target: Any) -> None:
+    for name in source.dtype.names:
+        if target[name].dtype.names:
+            _copy_fields(source[name], target[name])
+        else:
+            target[name] = source[name]
 
 
 def decode(fields: Any) -> Any:

@@ -341,7 +341,7 @@ def _texts(found: list[Any]) -> list[str]:
         for value in values:
             if isinstance(value, bytes):
                 texts += [value.decode(errors="replace"), repr(value)[2:-1]]
-            elif isinstance(value, _PRINTED) and type(value) is not bool:
+            elif isinstance(value, _PRINTED) and not isinstance(value, bool):
                 with contextlib.suppress(ValueError):  # Python prints no integer of thousands of digits
                     texts.append(str(value))
     return texts

@@ -29,6 +29,7 @@ from redbeat.schedules import rrule
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat import registry
+from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.scheduler.beat import EntryClock, entry_of, has_django_tables
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import DUE, EPOCH, PREFIX, STATICS
@@ -347,9 +348,10 @@ def _report_start(scheduler: Any, path: Path) -> None:
 
 
 def _create(app: Celery, name: str, **options: Any) -> BeatScheduler:
-    if name:
+    # `Scheduler` replaces RedBeat's own class, whose entries it reads.
+    if name and apps.own_scheduler(app, name) is not RedBeatScheduler:
         return app_scheduler.create(app, name, **options)
-    if has_django_tables():
+    if not name and has_django_tables():
         from clusterkit.runtime.scheduler.database_scheduler import DatabaseScheduler  # noqa: PLC0415 - few have Django
 
         return DatabaseScheduler(app, **options)

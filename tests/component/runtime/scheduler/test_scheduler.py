@@ -27,6 +27,7 @@ from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 from clusterkit.runtime.configuration import protect
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX
 from clusterkit.runtime.scheduler import app_scheduler
+from clusterkit.runtime.scheduler import scheduler as scheduler_module
 from clusterkit.runtime.scheduler.scheduler import Scheduler, scheduler_of
 from tests.support.harness import eventually
 from tests.support.servers.resultstore import program
@@ -279,6 +280,13 @@ def test_moving_an_entry_neither_repeats_nor_skips_a_run(  # noqa: PLR0913, PLR0
     deploy(app, kind, tmp_path, daily(old), "2 07:00:00", stopped)
     deploy(app, kind, tmp_path, daily(new), deployed, "3 23:00:00")
     assert [f"{time.day} {time:%H:%M}" for time in app.ran["entry"]] == runs
+
+
+def test_an_app_that_names_redbeat_gets_the_scheduler_with_utc_entries(app: App) -> None:
+    assert (
+        type(scheduler_module._create(app, "redbeat:RedBeatScheduler", lazy=True))
+        is scheduler_module.Scheduler
+    )
 
 
 @pytest.mark.parametrize("change", ["the app's time zone", "a crontab with a clock", "an interval"])

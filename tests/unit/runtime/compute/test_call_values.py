@@ -230,3 +230,12 @@ def test_a_worker_refuses_an_encoding_that_is_not_allowed(name: Any) -> None:
 def test_the_advice_for_a_masked_array_does_not_drop_its_mask() -> None:
     with pytest.raises(TypeError, match="filled"):
         numpy_values.encode(np.ma.array([1], mask=[True]))
+
+
+@pytest.mark.parametrize("index", [slice(None), 0], ids=["array", "scalar"])
+def test_a_view_carries_no_bytes_of_the_columns_that_it_omits(index: Any) -> None:
+    table = np.array([(1, b"private", (2.5,))] * 2, [("id", "i4"), ("iban", "S8"), ("point", [("x", "f8")])])
+    view = table[["id", "point"]][index]
+    fields = numpy_values.encode(view, memoryview)
+    assert b"private" not in bytes(fields["data"])
+    assert numpy_values.decode(fields).tolist() == view.tolist()
