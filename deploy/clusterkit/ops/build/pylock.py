@@ -27,7 +27,8 @@ def export(path: Path, target: Target, extras: Sequence[str], groups: Sequence[s
         lock = Pylock.from_dict(pyproject(path.parent, path.name))
     except PylockValidationError as error:
         raise ReleaseError(f"{path} is invalid: {error}", next_step="lock the app again") from None
-    environment = target.markers | {
+    environment: dict[str, str | frozenset[str]] = {
+        **target.markers,
         "python_full_version": target.full_version,
         "extras": frozenset(map(canonicalize_name, extras)),
         "dependency_groups": frozenset(map(canonicalize_name, [*(lock.default_groups or ()), *groups])),

@@ -5,6 +5,7 @@ lazy from collections.abc import Callable, Mapping
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import env_files, omitted
+from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.release.checks.findings import RULES
 from clusterkit.runtime.release.checks.report import GENERAL, REFERENCE, Report
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -42,8 +43,7 @@ def dotenv_only(cluster: Cluster) -> list[str]:
         return []
     names = env_files.names_in(env_files.paths_in(Path(cluster.app.location)))
     names -= env_files.names_in(cluster.root / Path(file).expanduser() for file in cluster.env_file)
-    for place in (cluster, *cluster.worker_nodes):
-        names -= {*place.environment, *place.secrets}
+    names = names.difference(*app_environment.declared(cluster).values())
     return sorted(filter(env_files.is_passed, names))
 
 

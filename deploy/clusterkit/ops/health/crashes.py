@@ -17,7 +17,7 @@ _SYSTEMD_INTERVAL: Final = 4.0
 class CrashWatch:
     """Compares the running worker nodes with the processes in ``outcome``, the result of a rollout."""
 
-    def __init__(self, cluster: Cluster, outcome: Outcome, secrets: list[str]) -> None:
+    def __init__(self, cluster: Cluster, outcome: Outcome, secrets: dict[str, str]) -> None:
         self._cluster, self._secrets = cluster, secrets
         self._started = {
             host: {"pids": result["pids"], "log_starts": result["log_starts"]}

@@ -16,11 +16,11 @@ from clusterkit.ops.remote.playbook_events import HOST_KEY_REFUSED, Listener
 from clusterkit.ops.remote.playbook_process import Process, prune_artifacts
 from clusterkit.ops.state import identity, lock
 from clusterkit.ops.state.credentials import existing
-from clusterkit.ops.state.credentials.app_environment import secret_names
+from clusterkit.ops.state.credentials.app_environment import secret_values
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.masking.masker import masked
-from clusterkit.runtime.release.environment import text_of, unpacked
+from clusterkit.runtime.release.environment import unpacked
 lazy from clusterkit.ops.build import import_failure
 lazy from clusterkit.ops.common.progress import Progress
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -202,14 +202,14 @@ def _path(playbook: str) -> Path:
     return resources.KIT / "ansible" / "playbooks" / f"{playbook}.yml"
 
 
-def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
+def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> dict[str, str]:
     """Return the app's secrets in ``variables`` and the existing servers' passwords, for redaction."""
     services = map(unpacked, variables.get("cluster_app_environments", {}).values())
-    values = [text_of(service[name]) for service in services for name in secret_names(cluster, service)]
-    return [*values, *(cluster.existing or existing.recorded(cluster)).passwords]
+    passwords = (cluster.existing or existing.recorded(cluster)).passwords
+    return dict.fromkeys(passwords, "") | secret_values(cluster, services)
 
 
-def app_start_error(outcome: Outcome, secrets: list[str]) -> AppStartError | None:
+def app_start_error(outcome: Outcome, secrets: dict[str, str]) -> AppStartError | None:
     """Return the error for a service of the app that has exited, if any, without the ``secrets``."""
     results = [failure.result for failure in outcome.failures]
     if not any(_APP_EXIT.match(str(result.get("msg"))) for result in results):
@@ -223,7 +223,9 @@ def app_start_error(outcome: Outcome, secrets: list[str]) -> AppStartError | Non
     )
 
 
-def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:
+def _error(
+    cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: dict[str, str]
+) -> Exception:
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-TAIL:]
         return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)

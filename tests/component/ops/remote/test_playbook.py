@@ -368,7 +368,7 @@ def test_errors_redact_the_apps_secrets(inventory: Inventory) -> None:
     )
     result = {"msg": "json: hunter22 is wrong", "import_failed": True}
     outcome = Outcome(failures=[Failure("Import the app", "h1", result)])
-    assert "h1: Import the app: json: *** is wrong" in str(
+    assert "h1: Import the app: json: ***<DATABASE_URL> is wrong" in str(
         playbook._error(cluster, outcome, None, "send", secrets)
     )
 

@@ -190,12 +190,8 @@ def _start_errors(cluster: Cluster, operator: Celery, service: Service) -> dict[
     }
 
 
-def _secrets(app: App) -> list[str]:
-    return [
-        environment.text_of(variables[name])
-        for variables in app.environment.services.values()
-        for name in app_environment.secret_names(app.cluster, variables)
-    ]
+def _secrets(app: App) -> dict[str, str]:
+    return app_environment.secret_values(app.cluster, app.environment.services.values())
 
 
 def _end(output: str) -> str:

@@ -18,7 +18,7 @@ from clusterkit.ops.inventory import env_files, yaml_source
 from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource, variable_value
 from clusterkit.ops.state.credentials import flower_certificate, keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
-from clusterkit.runtime.release.environment import file_value, packed
+from clusterkit.runtime.release.environment import file_value, packed, text_of
 lazy from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
 
 #: The service that has only the cluster-wide variables. A release's import check uses them too.
@@ -95,6 +95,13 @@ def secret_names(cluster: Cluster, variables: Mapping[str, str]) -> list[str]:
         for name, value in variables.items()
         if name in secrets or (cluster.env_file and env_files.looks_secret(name, value))
     ]
+
+
+def secret_values(cluster: Cluster, services: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """Return the value of each secret among the variables of ``services`` -> its name, for the masker."""
+    return {
+        text_of(variables[name]): name for variables in services for name in secret_names(cluster, variables)
+    }
 
 
 def load(cluster: Cluster) -> AppEnvironment:
