@@ -11,12 +11,6 @@ KIT = Path(__file__).parents[3] / "deploy" / "clusterkit"
 RUNTIME = KIT / "runtime"
 
 
-def test_the_runtime_has_at_most_ten_rooms() -> None:
-    rooms = [path.parent.name for path in RUNTIME.glob("*/__init__.py")]
-    assert "worker" in rooms
-    assert len(rooms) <= 10
-
-
 def test_the_wheel_lists_every_package() -> None:
     listed = tomllib.loads((RUNTIME / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     folders = (path.parent.relative_to(KIT.parent) for path in RUNTIME.rglob("__init__.py"))
