@@ -230,7 +230,7 @@ class Record:
 
     def _write(self, entries: list[ReleaseEntry]) -> None:
         """Replace ``self.entries`` with ``entries``, except that withdrawn ones join ``self.withdrawn``."""
-        self.entries = [entry for entry in entries if not entry.withdrawn][-_MAX_ENTRIES:]
+        self.entries = targets.shortened([entry for entry in entries if not entry.withdrawn], _MAX_ENTRIES)
         withdrawn = [*self.withdrawn, *(entry for entry in entries if entry.withdrawn)]
         stopped = [entry for entry in withdrawn[:-_MAX_ENTRIES] if entry.verdict == "stopped"]
         self.withdrawn = [*stopped, *withdrawn[-_MAX_ENTRIES:]]

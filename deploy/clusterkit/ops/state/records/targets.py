@@ -95,6 +95,8 @@ def _rollback(entries: Sequence[ReleaseEntry], request: Request) -> Target | Non
         destination = find(entries, request.name)
     elif newest.how == "rollback" and not newest.complete:
         destination, restores = newest, restores and newest.restores
+    elif not newest.complete:
+        destination = line[-1]
     elif restores:
         destination = next((entry for entry in reversed(line) if entry.name != newest.name), None)
     else:
@@ -136,10 +138,19 @@ def lineage(entries: Sequence[ReleaseEntry]) -> list[ReleaseEntry]:
             places = (place for place, earlier in enumerate(line) if _returns_to(entry, earlier))
             place = max(places, default=len(line))
             rejected = {entry.rejects, *(later.name for later in line[place + 1 :])}
-            line = [earlier for earlier in line[:place] if earlier.name not in rejected]
+            line = [earlier for earlier in line[:place] if not _is_rejected(earlier, entry, rejected)]
         # An entry without a configuration is the same release as any other of its build.
         line = [*(earlier for earlier in line if earlier.name not in {entry.name, entry.id}), entry]
     return line
+
+
+def shortened(entries: Sequence[ReleaseEntry], count: int) -> list[ReleaseEntry]:
+    """Return the newest ``count`` entries, and older ones if a rejected release would otherwise return."""
+    accepted = {entry.name for entry in lineage(entries)}
+    for start in range(len(entries) - count, 0, -1):
+        if accepted.issuperset(entry.name for entry in lineage(entries[start:])):
+            return list(entries[start:])
+    return list(entries)
 
 
 def rolled_back(entries: Sequence[ReleaseEntry]) -> set[str]:
@@ -164,3 +175,10 @@ def _counts(entry: ReleaseEntry) -> bool:
 
 def _returns_to(rollback: ReleaseEntry, earlier: ReleaseEntry) -> bool:
     return earlier.name == rollback.name if rollback.restores else earlier.id == rollback.id
+
+
+def _is_rejected(earlier: ReleaseEntry, rollback: ReleaseEntry, names: set[str]) -> bool:
+    """Return whether ``earlier`` is among ``names``, or has their code if ``rollback`` is code-only."""
+    if rollback.restores or earlier.id == rollback.id:
+        return earlier.name in names
+    return any(name == earlier.id or name.startswith(f"{earlier.id}.") for name in names)

@@ -114,7 +114,8 @@ def test_a_repeat_reaches_the_same_target_and_no_rejected_release_returns_unaske
                 assert world.run(repeat, end, **repeated) == deployed, log
             if verb == "rollback" and end != "refused":
                 is_resumed = newest.how == "rollback" and not newest.complete
-                if not (options or is_resumed):
+                is_repeat = not newest.complete and newest.name == target.configuration
+                if not (options or is_resumed or is_repeat):
                     assert deployed != world.release_of(newest), log
                     rejected.add(world.release_of(newest))
                 is_pinned = True
@@ -160,6 +161,30 @@ def test_code_only_skips_releases_of_the_same_code_and_follows_the_inventory():
     world.mode = "3"
     assert world.run("up") == ("A", "3")
     assert world.run("rollback") == ("A", "2")
+
+
+@pytest.mark.parametrize("code_only", [False, True])
+def test_a_rollback_after_an_interrupted_repeat_of_the_current_release_stays_on_it(code_only):
+    world = World().deploy("A1", "B1")
+    world.run("release", "killed")
+    assert [world.run("rollback", code_only=code_only) for _ in range(2)] == [("B", "1"), ("A", "1")]
+
+
+@pytest.mark.parametrize("end", ["", "failed"])
+def test_code_only_does_not_return_to_code_that_it_has_left(end):
+    world = World().deploy("A1", "B1", "C1")
+    world.code, world.mode = "B2"
+    world.run("release", end)
+    assert [world.run("rollback", code_only=True) for _ in range(2)] == [("C", "2"), ("A", "2")]
+
+
+def test_a_shortened_history_keeps_a_rejected_release_rejected(monkeypatch):
+    monkeypatch.setattr(releases, "_MAX_ENTRIES", 3)
+    world = World().deploy("A1", "B1", "C1")
+    world.run("rollback", release="A")
+    assert world.run("rollback") is None
+    world.deploy("D1", "E1", "F1")
+    assert [entry.id for entry in world.record.entries] == ["D", "E", "F"]
 
 
 def test_up_records_a_changed_variable_without_running_the_hooks_again():
