@@ -10,6 +10,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.operations.deploy.options import Options
 from clusterkit.ops.operations.release import commands
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.records import releases
@@ -43,7 +44,7 @@ def test_rolls_back_as_code_only_and_says_so(sample, cluster, monkeypatch):
     monkeypatch.setattr(commands.AppDeployment, "_prepare", stop)
     output = io.StringIO()
     with pytest.raises(ChosenError) as chosen:
-        commands.rollback(cluster, Console(file=output))
+        commands.rollback(cluster, Console(file=output), Options(), pytest.fail)
     assert chosen.value.args == (old.id, {"MODE": "today"})
     assert (
         f"only the code of release {old.id}, because its configuration was not recorded" in output.getvalue()
@@ -56,4 +57,4 @@ def test_refuses_a_release_whose_runtime_library_is_too_old(cluster):
         record.deployed(release, "up", ".", {})
         record.update_tasks({}, {"parameters": {}, "wrapped": [], "schedule": {}, "runtime": runtime})
     with pytest.raises(BadInputError, match="release r1 was built by a clusterkit older than"):
-        commands.rollback(cluster, Console(quiet=True))
+        commands.rollback(cluster, Console(quiet=True), Options(), pytest.fail)

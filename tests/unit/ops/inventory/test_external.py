@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ from clusterkit.ops.health import status
 from clusterkit.ops.health.facts import ClusterState
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.operations.access import external
+from clusterkit.ops.operations.deploy.options import Options
 from clusterkit.ops.operations.release import commands
 from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote.management import Node, Queue
@@ -93,7 +95,7 @@ def test_servers_alone_need_no_app_and_have_no_releases(inventory: Inventory) ->
     inventory.write(ALONE + QUEUES)
     cluster = inventory.load()
     assert (cluster.servers_only, cluster.app.location, cluster.exported) == (True, "", ["web", "scheduler"])
-    for command in (commands.release, commands.rollback):
+    for command in (commands.release, partial(commands.rollback, options=Options(), confirm=pytest.fail)):
         with pytest.raises(BadInputError, match="all of its nodes are external"):
             command(cluster, Console(file=io.StringIO()))
 

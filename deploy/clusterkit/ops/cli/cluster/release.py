@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
 from clusterkit.ops.cli.options import (
     AllowMissing,
     AllowStopped,
@@ -14,6 +14,7 @@ from clusterkit.ops.cli.options import (
     SkipUnreachable,
     Upgrade,
     Verbose,
+    Yes,
     load_deployed,
 )
 from clusterkit.ops.cli.waiting import locking
@@ -97,6 +98,7 @@ def rollback(
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
+    yes: Yes = False,
     verbose: Verbose = False,
     as_json: Json = False,
 ) -> None:
@@ -104,7 +106,8 @@ def rollback(
 
     Restores the code, the plain variables, and each node's pool and limits. Secrets, concurrency, hosts,
     queues, servers and logins stay as the inventory has them, and migrations are not undone. Repeating an
-    unfinished rollback finishes it; after a finished one, the next goes further back.
+    unfinished rollback finishes it; after a finished one, the next goes further back. Asks for confirmation
+    if the release had a secret that is gone.
 
     \b
     Examples:
@@ -121,7 +124,11 @@ def rollback(
         skip_unreachable=skip_unreachable,
         verbose=verbose,
     )
-    _show(commands.rollback(load_deployed(cluster, pinned=False), stderr, options), as_json=as_json)
+
+    def confirm(warning: str) -> None:
+        confirm_steps(warning, "a rollback without the release's secrets needs your confirmation", yes=yes)
+
+    _show(commands.rollback(load_deployed(cluster, pinned=False), stderr, options, confirm), as_json=as_json)
 
 
 def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:

@@ -18,8 +18,8 @@ from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.lock import add_to_audit
-from clusterkit.ops.state.records import releases
-from clusterkit.ops.state.records.release_entry import OLDEST_RUNTIME
+from clusterkit.ops.state.records import configurations, releases
+from clusterkit.ops.state.records.release_entry import OLDEST_RUNTIME, ReleaseEntry
 from clusterkit.ops.state.records.targets import Target
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.remedies import Run
@@ -47,8 +47,12 @@ def release(cluster: Cluster, console: Console, options: Options = _DEFAULTS) ->
     return AppDeployment(cluster, console, options, "release").roll()
 
 
-def rollback(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> RolloutResult:
+def rollback(
+    cluster: Cluster, console: Console, options: Options, confirm: Callable[[str], None]
+) -> RolloutResult:
     """Roll back to the release that `targets.choose` picks, without building it again.
+
+    If that release had secrets that are gone, first call ``confirm`` with a warning. It raises to refuse.
 
     Raises:
         BadInputError: the release is unknown or too old.
@@ -57,13 +61,27 @@ def rollback(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -
     """
     require_app(cluster)
     record = releases.Record.load(cluster)
-    entry = record.find(options.target(cluster, record, "rollback").build)
+    entry = _destination(record, options.target(cluster, record, "rollback"), options)
     if entry and entry.is_too_old:
         raise BadInputError(
             f"release {entry.id} was built by a clusterkit older than {OLDEST_RUNTIME}",
             next_step=f"build that version of the app again with {cluster.command('release')}",
         )
-    return AppDeployment(cluster, console, options, "rollback").roll()
+    deployment = AppDeployment(cluster, console, options, "rollback")
+    present = configurations.Configuration.of(cluster, deployment.environment.files, {})
+    recorded = configurations.load(cluster).get(entry.name) if entry else None
+    if entry and recorded and (lost := present.lost_secrets(recorded)):
+        what = f"secret {lost[0]}, which is" if len(lost) == 1 else f"secrets {', '.join(lost)}, which are"
+        confirm(
+            f"release {record.name_of(entry)} had the {what} gone. A rollback does not restore secrets:"
+            " if the release needs one, add it to the inventory first"
+        )
+    return deployment.roll()
+
+
+def _destination(record: releases.Record, target: Target, options: Options) -> ReleaseEntry | None:
+    """Return the history's entry to which the rollback ``target`` returns."""
+    return record.find(target.configuration or options.release or target.build)
 
 
 def roll(cluster: Cluster, console: Console, build: str) -> RolloutResult:
@@ -128,7 +146,7 @@ class AppDeployment(Deployment):
         if self.target.how != "rollback":
             return
         record, target = self.record, self.target
-        entry = record.find(target.configuration or self.options.release or target.build)
+        entry = _destination(record, target, self.options)
         running = [self.recorded.get(other.name) for other in (record.current, record.unfinished) if other]
         restores, leaves = summary.of_rollback(
             record.name_of(entry) if entry else target.build,

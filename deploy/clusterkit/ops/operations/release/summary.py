@@ -55,7 +55,13 @@ def of_rollback(
             f"only {code}, because its configuration was not recorded",
             "all variables, pools, limits and other settings",
         )
-    inventory, others = present[0], present[0].other_differences(recorded)
+    inventory = present[0]
+    lost = inventory.lost_secrets(recorded)
+    others = [
+        key
+        for key in inventory.other_differences(recorded)
+        if key in inventory.others or key.rpartition(".")[2] not in lost
+    ]
     if code_only:
         return f"only {code}", "; ".join([*inventory.differences(recorded), *others])
     keys = list(dict.fromkeys(key for now in present for key in now.differences(recorded)))

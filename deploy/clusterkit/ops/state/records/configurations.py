@@ -93,6 +93,14 @@ class Configuration:
         """Return the settings that differ from those of ``old``, and that a rollback leaves."""
         return _differing(self.others, old.others)
 
+    def lost_secrets(self, old: Configuration) -> list[str]:
+        """Return the names of the secret variables that a service had with ``old``, and now lacks."""
+        shared, lost = self.scopes[_TOP].environment, set[str]()
+        for name in self.scopes.keys() & old.scopes.keys():
+            scope = self.scopes[name]
+            lost |= set(old.scopes[name].hidden).difference(scope.hidden, scope.environment, shared)
+        return sorted(lost)
+
     def restored(self, cluster: Cluster, environment: AppEnvironment) -> tuple[Cluster, AppEnvironment]:
         """Return ``cluster`` and its ``environment`` with this configuration."""
         cluster = self.applied_to(cluster, environment.files)

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
+from typer.testing import CliRunner
 
+from clusterkit.entry.main import app
+from clusterkit.ops.cli.cluster import release
+from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.inventory.model.workers import Sizes
-from clusterkit.ops.operations.release import summary
+from clusterkit.ops.operations.release import commands, summary
 from clusterkit.ops.state.credentials import app_environment
+from clusterkit.ops.state.records import configurations, releases
 from clusterkit.ops.state.records.configurations import Configuration
+from clusterkit.runtime.errors import BadInputError
 
 NODE = "name: cpu, queues: [cpu, io, default]"
 
@@ -61,6 +67,45 @@ def test_restores_variables_and_limits_but_not_secrets_and_sizes(read):
     )
     restores, leaves = summary.of_rollback("A", old, [new], code_only=True)
     assert (restores, "environment.MODE" in leaves) == ("only the code of release A", True)
+
+
+@pytest.mark.parametrize(
+    ("node", "top", "gone"),
+    [
+        ("", "", ["OWN", "TOKEN"]),
+        (", secrets: {OWN: {command: echo new}}", "environment: {TOKEN: plain}\n", []),
+        (", secrets: {TOKEN: {command: echo new}}", "secrets: {OWN: {command: echo new}}\n", ["TOKEN"]),
+    ],
+)
+def test_names_the_secrets_that_a_service_would_lack(read, node, top, gone):
+    *_, old = read(
+        f"{NODE}, secrets: {{OWN: {{command: echo old}}}}", top="secrets: {TOKEN: {command: echo old}}\n"
+    )
+    *_, new = read(NODE + node, top=top)
+    assert new.lost_secrets(old) == gone
+
+
+def test_a_rollback_to_a_release_whose_secret_is_gone_needs_consent(read, monkeypatch):
+    cluster, _, old = read(NODE, top="secrets: {TOKEN: {command: echo old}}\n")
+    cluster.state_dir.mkdir(parents=True, exist_ok=True)
+    record = releases.Record(cluster.state_dir / releases.FILE, [])
+    for name in "AB":
+        record.start(replace(releases.new_entry(name, "release", ".", {}), configuration=1))
+        record.complete()
+    cluster, _, new = read(NODE)
+    assert summary.of_rollback("A", old, [new], code_only=False) == ("the code of release A", "")
+
+    rolled = []
+    monkeypatch.setattr(configurations, "load", lambda _: {"A.1": old, "B.1": new})
+    monkeypatch.setattr(release, "load_deployed", lambda *_, **__: cluster)
+    monkeypatch.setattr(addresses, "resolved", lambda cluster: cluster)
+    monkeypatch.setattr(commands.AppDeployment, "roll", lambda _: rolled.append(True))
+    refused = CliRunner().invoke(app, ["rollback", "--json"])
+    assert (type(refused.exception), rolled) == (BadInputError, [])
+    assert "release A had the secret TOKEN, which is gone" in refused.stderr
+    for arguments in (["--yes"], ["B"]):
+        CliRunner().invoke(app, ["rollback", "--json", *arguments], catch_exceptions=False)
+    assert rolled == [True, True]
 
 
 @pytest.mark.parametrize(
