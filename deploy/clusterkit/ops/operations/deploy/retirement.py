@@ -42,6 +42,15 @@ _DROPPED: Final = "flower/state/dropped"
 _METRICS_DAYS: Final = 30
 #: Monitors that were deployed together begin to record within this many seconds.
 _TOGETHER: Final = 60
+_LAST_GAP: Final = "last-gap"
+#: Prints the Unix time at which the last gap in the history `argv[1]` ended, or 0, after the label `argv[2]`.
+#: A recorder that is five minutes behind is in a gap now.
+_READ_LAST_GAP: Final = (
+    "import sqlite3, sys, time; history = sqlite3.connect('file:' + sys.argv[1] + '?mode=ro', uri=True);"
+    " query = 'SELECT (SELECT max(until) FROM gaps), until FROM progress';"
+    " gap, recorded = history.execute(query).fetchone();"
+    " print(sys.argv[2], int(time.time() if recorded < time.time() - 300 else gap or 0))"
+)
 DISABLE: Final = "cd /etc/systemd/system && sudo systemctl disable --now"
 
 
@@ -73,11 +82,12 @@ def inspection(cluster: Cluster, host: str) -> Job:
     births = f"stat --format='%n %W' {_HISTORY} {_METRICS} 2>/dev/null || true"
     broker = f"grep -qsF {shlex.quote(_node(cluster, host))} bin/rabbitmqctl && echo broker 1 || true"
     dropped = f"ls {_DROPPED} 2>/dev/null | grep -q . && echo {_DROPPED} 1 || true"
-    return Job(commands=[births, dropped, broker])
+    gap = f"python3 -I -c {shlex.quote(_READ_LAST_GAP)} {_HISTORY} {_LAST_GAP} 2>/dev/null || true"
+    return Job(commands=[births, gap, dropped, broker])
 
 
 def facts(output: str) -> dict[str, int]:
-    """Parse an `inspection`. The keys are what the host has: paths, and `broker`.
+    """Parse an `inspection`. The keys are what the host has: paths, `last-gap` and `broker`.
 
     The value of a recording's path is the Unix time of its creation, or 0 if that is unknown.
     """
@@ -111,7 +121,7 @@ def _delete_recordings(cluster: Cluster, host: str, known: Mapping[str, Mapping[
 
     def has_copy(path: str, days: int) -> bool:
         oldest = max(own[path] + _TOGETHER, time.time() - days * 86_400)
-        return any(0 < known.get(other, {}).get(path, 0) <= oldest for other in others)
+        return any(0 < _complete_since(known.get(other, {}), path) <= oldest for other in others)
 
     if _HISTORY in own and has_copy(_HISTORY, cluster.history_days):
         job.empty("flower/state", "dropped")
@@ -128,6 +138,14 @@ def _delete_recordings(cluster: Cluster, host: str, known: Mapping[str, Mapping[
         f" on {host} run: {_removal(cluster, [path])}"
         for title, path in kept.items()
     ]
+
+
+def _complete_since(known: Mapping[str, int], path: str) -> int:
+    """Return the Unix time since which a monitor has recorded ``path`` without a gap, or 0 if unknown.
+
+    Prometheus notes no gaps of its own, so those of the history count for the metrics too.
+    """
+    return max(known[path], known[_LAST_GAP]) if known.get(path) and _LAST_GAP in known else 0
 
 
 def _delete_broker(cluster: Cluster, host: str, job: Job) -> None:

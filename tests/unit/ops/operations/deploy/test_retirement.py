@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sqlite3
 import subprocess
 import time
+from contextlib import closing
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -13,6 +15,7 @@ from clusterkit.ops.operations.deploy import retirement
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.records import deployed
 from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.monitor.history import schema
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,6 +24,8 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 HISTORY, METRICS = "flower/state/history.db", "prometheus/data"
+#: The fact of a monitor that has recorded without a gap.
+WHOLE = {"last-gap": 0}
 FILES = {
     *(
         "worker/cluster.json",
@@ -112,7 +117,7 @@ def test_a_monitor_loses_its_recordings_only_if_another_has_their_period(
     cluster: Cluster, home: Path, own_days: int, other_days: int | None, lost: set[str]
 ) -> None:
     known = {
-        host: dict.fromkeys((HISTORY, METRICS), int(time.time()) - days * 86_400)
+        host: dict.fromkeys((HISTORY, METRICS), int(time.time()) - days * 86_400) | WHOLE
         for host, days in (("h2", own_days), ("h1", other_days))
         if days
     }
@@ -122,12 +127,39 @@ def test_a_monitor_loses_its_recordings_only_if_another_has_their_period(
 
 
 @pytest.mark.usefixtures("monitors")
-@pytest.mark.parametrize("others", [{"h1": {HISTORY: 0}}, {"h9": {HISTORY: 1}}], ids=["undated", "leaving"])
+@pytest.mark.parametrize(
+    "others",
+    [{"h1": {HISTORY: 0} | WHOLE}, {"h9": {HISTORY: 1} | WHOLE}, {"h1": {HISTORY: 1}}],
+    ids=["undated", "leaving", "unreadable"],
+)
 def test_keeps_the_history_without_evidence_of_a_lasting_copy(
     cluster: Cluster, home: Path, others: dict[str, dict[str, int]]
 ) -> None:
     known = {"h2": {HISTORY: int(time.time())}, **others}
     assert deleted(retirement.of_groups(cluster, "h2", ["monitors"], known), home) == MONITORS_SECRETS
+
+
+@pytest.mark.usefixtures("monitors")
+@pytest.mark.parametrize(
+    ("gap_days", "stopped_days", "lost"),
+    [(None, 0, RECORDINGS), (4, 0, RECORDINGS), (2, 0, set()), (None, 1, set())],
+    ids=["no gap", "an earlier gap", "a gap", "stopped"],
+)
+def test_a_monitor_keeps_its_recordings_if_the_other_has_a_gap_in_their_period(
+    cluster, home, gap_days, stopped_days, lost
+):
+    now = int(time.time())
+    with closing(sqlite3.connect(home / HISTORY, autocommit=True)) as database:
+        database.executescript(f"PRAGMA journal_mode = WAL; {schema.TABLES}")
+        database.execute("UPDATE progress SET until = ?", (time.time() - stopped_days * 86_400,))
+        if gap_days:
+            database.execute("INSERT INTO gaps VALUES (0, ?, 'down')", (time.time() - gap_days * 86_400,))
+        other = retirement.facts(run(retirement.inspection(cluster, "h1"), home))
+    known = {
+        "h1": other | {HISTORY: 1, METRICS: 1},
+        "h2": dict.fromkeys((HISTORY, METRICS), now - 3 * 86_400),
+    }
+    assert deleted(retirement.of_groups(cluster, "h2", ["monitors"], known), home) == MONITORS_SECRETS | lost
 
 
 def test_the_old_files_of_a_returning_monitor_are_no_copy(cluster, home, monkeypatch):
@@ -136,7 +168,10 @@ def test_the_old_files_of_a_returning_monitor_are_no_copy(cluster, home, monkeyp
         hosts={name: deployed.Machine(groups=groups, login={}) for name, groups in hosts.items()}
     )
     monkeypatch.setattr(deployed, "load", lambda _: record)
-    known = {"h2": dict.fromkeys((HISTORY, METRICS), int(time.time())), "h1": {HISTORY: 1, METRICS: 1}}
+    known = {
+        "h2": dict.fromkeys((HISTORY, METRICS), int(time.time())),
+        "h1": {HISTORY: 1, METRICS: 1} | WHOLE,
+    }
     assert deleted(retirement.of_groups(cluster, "h2", ["monitors"], known), home) == MONITORS_SECRETS
 
 
@@ -145,7 +180,9 @@ def test_a_monitor_keeps_the_tasks_that_were_dropped_on_its_pages(cluster: Clust
     (home / "flower/state/dropped").mkdir()
     (undo := home / "flower/state/dropped/1.jsonl").touch()
     own = retirement.facts(run(retirement.inspection(cluster, "h2"), home))
-    job = retirement.of_groups(cluster, "h2", ["monitors"], {"h2": own, "h1": {HISTORY: 1, METRICS: 1}})
+    job = retirement.of_groups(
+        cluster, "h2", ["monitors"], {"h2": own, "h1": {HISTORY: 1, METRICS: 1} | WHOLE}
+    )
     assert deleted(job, home) == MONITORS_SECRETS | RECORDINGS
     assert undo.exists()
     (remark,) = job.remarks
