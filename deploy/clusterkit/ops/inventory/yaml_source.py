@@ -77,7 +77,7 @@ def read(file: Path, *, as_text: bool = False) -> Document:
             return Document(file, problems=(problem,))
         node = yaml.compose(text, _Loader)
     except yaml.YAMLError as error:
-        return Document(file, problems=(_syntax_problem(file, error),))
+        return Document(file, problems=(_syntax_problem(file, text, error),))
     builder = _Builder(file, as_text=as_text)
     builder.positions[()] = Position(file)
     data = None if node is None else builder.build(node, ())
@@ -133,11 +133,13 @@ def format_path(path: KeyPath) -> str:
     return text
 
 
-def _syntax_problem(file: Path, error: yaml.YAMLError) -> Problem:
+def _syntax_problem(file: Path, text: str, error: yaml.YAMLError) -> Problem:
     mark = getattr(error, "problem_mark", None) or getattr(error, "context_mark", None)
     reason = getattr(error, "problem", None) or getattr(error, "reason", None) or str(error)
     context = getattr(error, "context", None)
-    hint = "; indent with spaces" if "\\t" in reason else ""
+    # libyaml's message does not name the character.
+    line = "".join(text.split("\n")[mark.line : mark.line + 1]) if mark else ""
+    hint = "; indent with spaces, not tabs" if line.lstrip(" -").startswith("\t") else ""
     message = f"not valid YAML: {reason}{f' ({context})' if context else ''}{hint}"
     return Problem(Position(file, mark.line + 1 if mark else 0), (), message)
 

@@ -1321,7 +1321,7 @@ def test_reports_yaml_syntax_error_in_settings(inventory: Inventory) -> None:
     assert inventory.problems == [
         (
             "group_vars/all.yml:4: not valid YAML: found character that cannot start any token"
-            " (while scanning for the next token)"
+            " (while scanning for the next token); indent with spaces, not tabs"
         )
     ]
 
