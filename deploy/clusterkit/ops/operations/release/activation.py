@@ -58,6 +58,7 @@ def activate(step: Rollout, order: Order, entry: ReleaseEntry | None) -> None:
         _show_verdict(step, watch)
     elif step.is_new_code(release_id) and not cluster.servers_only:
         step.missing_evidence = step.why_not_compared
+        step.idle = not cluster.on_hosts and step.is_cold and not step.stops
     add_to_audit(release=release_id)
     snapshot.save_app_settings(cluster)
     step.ready.keys.write_cluster_files(cluster, step.tasks)

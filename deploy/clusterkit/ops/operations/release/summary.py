@@ -26,7 +26,7 @@ class RolloutResult:
     receivers of start-up signals that have raised.
     ``unseen_tasks`` are those that the canary check, if it ran, did not see succeed on the new release.
     ``names`` has the two ids with the numbers of their configurations, if a build has several.
-    ``idle`` means that a local cluster had no tasks to compare, which deserves no warning.
+    ``idle`` means that a local cluster was stopped or had no tasks to compare, which deserves no warning.
     """
 
     release: str

@@ -413,6 +413,18 @@ def test_cold_start_does_not_bypass_a_stop(start: Start, how: How, blamed: str, 
     assert step.missing_evidence == ("no old worker node was running" if how == "up" else "")
 
 
+@pytest.mark.parametrize(("backend", "warns"), [("supervisor", False), ("systemd", True)])
+def test_only_hosts_get_a_warning_for_new_code_after_a_stop(
+    start: Start, backend: str, *, warns: bool
+) -> None:
+    step, _ = start(A, A, "up")
+    step.cluster = step.cluster.model_copy(update={"service_backend": backend})
+    step.ready.variables["cluster_cold_start"] = True
+    activation.activate(step, (("h1",),), step.new_entry())
+    summary.show_warnings(step, Console(file=(output := io.StringIO())))
+    assert ("no old worker node was running" in output.getvalue()) is warns
+
+
 @pytest.mark.parametrize(("batch", "back"), [(1, ["h1"]), (2, ["h1,h2,h3"]), (4, [])])
 def test_ctrl_c_withdraws_the_release_until_all_worker_hosts_have_switched(
     start: Start, batch: int, back: list[str]
