@@ -1,7 +1,7 @@
 # `make` lists the targets. ./clusterkit has all other commands.
 #
 # `make submit TASK=name WAIT=no` runs `clusterkit submit name --no-wait` (deploy/clusterkit/entry/make.py).
-# Values are passed without shell expansion. Only CLUSTER and YES are also read from the environment.
+# Values are passed without shell expansion. Only CLUSTER is also read from the environment.
 
 # JSON=yes must print only JSON, even in a sub-make.
 MAKEFLAGS += --no-print-directory

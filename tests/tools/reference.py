@@ -69,6 +69,10 @@ _CLI = """\
 Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
 option and gives examples. See also [exit codes](exit-codes.md).
 
+Without `--cluster`, a command uses `$CLUSTER` and says so in its first line, or else the cluster `local`.
+`cluster destroy`, `broker remove`, `repair` and `failed drop` delete data, so they need `--cluster` for a
+cluster on hosts, or for one on existing servers other than `local`. No variable can replace `--yes`.
+
 `clusterkit up`, `clusterkit status` and `clusterkit logs` are short for `clusterkit cluster up` and so on.
 
 Arguments in brackets are optional, and so are options unless they follow the command.

@@ -47,15 +47,18 @@ def _only_named(group: typer.Typer, words: list[str]) -> typer.Typer:
     return group
 
 
-def main() -> NoReturn:
-    """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
+def main(arguments: list[str] | None = None) -> NoReturn:
+    """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error.
+
+    ``arguments`` are parsed instead of `sys.argv`, which the audit log records.
+    """
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     if sys.argv[1:2] and sys.argv[1] in headings.SHORT:
         sys.argv.insert(1, "cluster")  # readers of the audit log look for the full name
     try:
         # Shell completion passes its words in the environment, and no arguments.
         root = typer.main.get_command(_only_named(app, sys.argv)) if sys.argv[1:] else parser()
-        root(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
+        root(arguments, prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
     except ClusterkitError as error:
         for cluster in options.loaded:
             error.next_step = options.advice(cluster, error.next_step)

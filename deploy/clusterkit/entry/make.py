@@ -30,6 +30,8 @@ from clusterkit.runtime.util.suggest import did_you_mean
 
 #: Accepted by every target: the interpreter that deploy/bootstrap creates .venv with.
 _INTERPRETER: Final = "PYTHON"
+#: The variables that the audit log omits.
+_UNLOGGED: Final = ("CLUSTER", "YES")
 
 
 @dataclass(frozen=True)
@@ -151,24 +153,29 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
 
 def run() -> None:
     """Run the command for the make target in ``argv[1]``. ``argv[2:]`` lists all targets given to make."""
+    target, goals = sys.argv[1], sys.argv[2:]
     try:
-        sys.argv = ["clusterkit", *arguments(sys.argv[1], _variables_for(sys.argv[1], sys.argv[2:]))]
+        typed = _variables_for(target, goals)
+        words = arguments(target, typed)
     except BadInputError as error:
         sys.exit(report(error))
-    main()
+    logged = {name: value for name, value in typed.items() if name not in _UNLOGGED}
+    sys.argv = ["clusterkit", *arguments(target, logged)]
+    main(words)
 
 
 def _variables_for(target: str, goals: Sequence[str]) -> dict[str, str]:
     """Return the make variables that the user set for ``target``. ``goals`` are all targets given to make.
 
-    A variable whose option has an environment variable, such as CLUSTER, goes into `os.environ` instead.
+    A variable whose option has an environment variable, such as FROM, goes into `os.environ` instead.
+    CLUSTER stays, because some commands accept it only from the command line.
     """
     typed, known = command_line_variables(os.environ.get("MAKEFLAGS", "")), variables(targets()[target])
     others = {name for goal in goals if goal in targets() for name in variables(targets()[goal])}
     nested = int(os.environ.get("MAKELEVEL", "1")) > 1
     for name in tuple(typed):
         if name in known:
-            if known[name].environment:  # keeps --cluster and --yes out of the audit log
+            if known[name].environment and name != "CLUSTER":  # keeps a URL out of the audit log
                 os.environ[known[name].environment] = typed.pop(name)
         elif name in others or (nested and not get_close_matches(name, known)):
             # The variable is meant for another goal, or for a parent make.

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.console import print_line, print_result, stderr
-from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed, require_named
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -88,6 +88,7 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
       clusterkit broker remove h3 --cluster lab && clusterkit up --cluster lab   # replaces it
     """
     loaded = _load(cluster, "remove")
+    require_named(cluster, loaded)
     brokers.remove(loaded, host, stderr)
     place = f"the group brokers in {loaded.directory / 'hosts.yml'}"
     if source := loaded.hosts_from:

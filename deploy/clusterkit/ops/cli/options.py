@@ -2,6 +2,7 @@
 
 import platform
 import re
+import shlex
 from functools import partial
 from typing import Annotated, Any
 lazy from collections.abc import Callable
@@ -9,10 +10,12 @@ lazy from collections.abc import Callable
 import typer
 lazy from typer.core import TyperGroup
 
+from clusterkit.ops.cli import cluster_variable
 from clusterkit.ops.cli.console import confirm_steps, print_warnings
 from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import project_root
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
     BadInputError,
     NoClusterError,
@@ -50,19 +53,49 @@ def _complete(incomplete: str) -> list[str]:
     return [name for name in loader.clusters(ROOT) if name.startswith(incomplete)]
 
 
+class ImpliedName(str):
+    """A cluster's name that is not on the command line: the default, or the value of $CLUSTER."""
+
+    __slots__ = ()
+
+
+def _mark_source(context: typer.Context, name: str) -> str:
+    source = context.get_parameter_source("cluster")
+    if context.resilient_parsing or (source and source.name == "COMMANDLINE"):
+        return name
+    if source and source.name == "ENVIRONMENT":
+        cluster_variable.announce(name)
+    return ImpliedName(name)
+
+
+def require_named(name: str, cluster: Cluster) -> None:
+    """Raise `BadInputError` if ``cluster`` has data on other machines, and its ``name`` was only implied.
+
+    Call this before deleting data. The default cluster may use existing servers without being named.
+    """
+    uses_servers = name != DEFAULT_CLUSTER and not (cluster.own_broker and cluster.own_store)
+    if isinstance(name, ImpliedName) and (cluster.on_hosts or uses_servers):
+        raise BadInputError(
+            f"nothing was changed: a command that deletes data of cluster {cluster.name!r} needs that name"
+            " on its command line",
+            next_step=f"repeat the command with --cluster {shlex.quote(cluster.typed)}",
+        )
+
+
 def _cluster(variable: str | None) -> Any:
     """Return the --cluster option, which defaults to the environment variable ``variable``, if given."""
     return typer.Option(
         "--cluster",
         "-c",
         envvar=variable,
+        callback=_mark_source if variable else None,
         metavar="NAME|DIRECTORY",
         autocompletion=_complete,
         help="Name of an inventory in deploy/clusters/, or its path.",
     )
 
 
-ClusterName = Annotated[str, _cluster("CLUSTER")]
+ClusterName = Annotated[str, _cluster(cluster_variable.VARIABLE)]
 #: For commands that have their own default cluster and ignore $CLUSTER.
 OwnClusterName = Annotated[str, _cluster(None)]
 Verbose = Annotated[bool, typer.Option("--verbose", help="Show every step.")]
@@ -95,7 +128,7 @@ Upgrade = Annotated[
 AllowStopped = Annotated[
     bool, typer.Option("--allow-stopped", help="Deploy a stopped release, or the next one without evidence.")
 ]
-Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 ChangeServer = Annotated[
     list[str] | None,
     typer.Option(

@@ -12,6 +12,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, NoReturn
 
+from clusterkit.ops.cli import cluster_variable
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -30,7 +31,7 @@ def parse(words: list[str]) -> dict[str, Any] | None:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument("task", nargs="?", default="")
     parser.add_argument("args", nargs="?", default="[]")
-    parser.add_argument("--cluster", "-c", default=os.environ.get("CLUSTER") or DEFAULT_CLUSTER)
+    parser.add_argument("--cluster", "-c")
     parser.add_argument("--wait", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--timeout", type=float)
     parser.add_argument("--queue", default="")
@@ -42,7 +43,14 @@ def parse(words: list[str]) -> dict[str, Any] | None:
         return None
     # argparse takes a negative number for an argument, and typer for an option.
     is_unusual = unknown or "--" in words or options.task.startswith("-") or options.args.startswith("-")
-    return None if is_unusual or has_vault(options.cluster) else vars(options)
+    inherited = os.environ.get(cluster_variable.VARIABLE) if options.cluster is None else None
+    if options.cluster is None:
+        options.cluster = inherited or DEFAULT_CLUSTER
+    if is_unusual or has_vault(options.cluster):
+        return None
+    if inherited:
+        cluster_variable.announce(inherited)
+    return vars(options)
 
 
 def run(cluster: str, *, wait: bool, **options: Any) -> NoReturn:

@@ -214,7 +214,7 @@ def test_producer_export_says_whom_the_firewall_allows(
     cluster = inventory.load().model_copy(update={"service_backend": "systemd", "firewall": firewall})
     monkeypatch.setattr(producer, "load_deployed", lambda *_, **__: cluster)
     monkeypatch.setattr(producers, "export", lambda *_: [])
-    output = call("producer", "export", "web", "out").output
+    output = call("producer", "export", "web", "out").stdout
     assert "follow out/README.md" in output
     assert ("firewall" in output, "operators' machines" in output) == (firewall, firewall)
 
@@ -239,18 +239,18 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
     call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(console.stdout, "width", 200)  # a narrow table breaks the command's line
-    assert call("cluster", "audit").output == "no changes to cluster test are recorded\n"
+    assert call("cluster", "audit").stdout == "no changes to cluster test are recorded\n"
     for typed in (["cluster", "release", "--source", "shop[redis]"], ["host", "drain", "h1"]):
         monkeypatch.setattr("sys.argv", ["clusterkit", *typed])
         with lock.cluster_lock(inventory.load()):
             running = call("cluster", "audit")
     assert "cluster release --source shop[redis]" in running.output
-    assert [entry["outcome"] for entry in json.loads(call("cluster", "audit", "--json").output)] == [
+    assert [entry["outcome"] for entry in json.loads(call("cluster", "audit", "--json").stdout)] == [
         "ok",
         "ok",
     ]
     with lock.cluster_lock(inventory.load()):
-        found = json.loads(call("cluster", "audit", "--json", "--lines", "1").output)
+        found = json.loads(call("cluster", "audit", "--json", "--lines", "1").stdout)
     assert [(entry["command"], entry["outcome"]) for entry in found] == [
         ("host drain h1", "ok"),
         ("host drain h1", "running"),
@@ -258,12 +258,12 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
 
 
 def test_secrets_list_omits_values(call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert call("secrets", "list").output == "the app has no secrets on cluster test\n"
+    assert call("secrets", "list").stdout == "the app has no secrets on cluster test\n"
     monkeypatch.setenv("SHOP_KEY", "of the shop")
     inventory.settings(secrets="secrets: {DJANGO_KEY: {variable: SHOP_KEY}}")
-    (found,) = json.loads(call("secrets", "list", "--json").output)
+    (found,) = json.loads(call("secrets", "list", "--json").stdout)
     assert (found["name"], found["services"]) == ("DJANGO_KEY", ["scheduler", "worker-cpu", "worker-io"])
-    printed = call("secrets", "list").output
+    printed = call("secrets", "list").stdout
     assert "scheduler, all worker nodes" in printed
     assert "not deployed yet" in printed
     assert "of the shop" not in printed
@@ -271,9 +271,9 @@ def test_secrets_list_omits_values(call: Call, inventory: Inventory, monkeypatch
 
 def test_producer_list_shows_permissions(call: Call, inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu], results: false, schedule: true}]")
-    (web,) = [line.split() for line in call("producer", "list").output.splitlines() if line.startswith("web")]
+    (web,) = [line.split() for line in call("producer", "list").stdout.splitlines() if line.startswith("web")]
     assert web == ["web", "cpu", "schedule"]
-    names = [producer["name"] for producer in json.loads(call("producer", "list", "--json").output)]
+    names = [producer["name"] for producer in json.loads(call("producer", "list", "--json").stdout)]
     assert "web" in names
 
 

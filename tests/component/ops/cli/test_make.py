@@ -52,7 +52,7 @@ Typed = Callable[..., list[list[str]]]
 def typed(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Typed:
     """Return a function that runs make and returns the `clusterkit` arguments of each goal."""
     commands: list[list[str]] = []
-    monkeypatch.setattr(make, "main", lambda: commands.append(sys.argv[1:]))
+    monkeypatch.setattr(make, "main", commands.append)
 
     def typed(*words: str, environment: Mapping[str, str] = {}) -> list[list[str]]:
         usual = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
@@ -110,6 +110,7 @@ def test_passes_values_verbatim(typed: Typed, value: str) -> None:
         (["host-drain", "HOST=h4", "FORCE=0", "REASON="], ["host", "drain", "h4"]),
         (["worker-scale", "N=8", "NODE=cpu"], ["worker", "scale", "cpu", "8"]),
         (["failed-retry", "ID=a1 b2"], ["failed", "retry", "a1", "b2"]),
+        (["cluster-destroy", "CLUSTER=lab", "YES=yes"], ["cluster", "destroy", "--cluster", "lab", "--yes"]),
         (["compare", "N=4", "TASK=m:f"], ["compare", "-n", "4", "m:f"]),
         (["submit", "TASK=t", "WAIT=0"], ["submit", "--no-wait", "t"]),
         (["drill", "DRILL=random", "SEED=7"], ["drill", "--seed", "7", "random"]),
@@ -124,6 +125,7 @@ def test_variables_are_options_and_arguments(typed: Typed, words: list[str], arg
 
 def test_ignores_environment_variables(typed: Typed) -> None:
     environment = {"HOST": "laptop", "FORCE": "1", "TASK": "x", "N": "4", "ALL": "1", "REASON": "full"}
+    assert typed("cluster-destroy", environment={"CLUSTER": "lab", "YES": "1"}) == [["cluster", "destroy"]]
     assert typed("lab-destroy", environment=environment) == [["lab", "destroy"]]
     assert typed("failed-retry", environment=environment) == [["failed", "retry"]]
     assert typed("compare", environment=environment) == [["compare"]]

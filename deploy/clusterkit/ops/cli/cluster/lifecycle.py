@@ -6,7 +6,7 @@ import typer
 
 from clusterkit.ops.cli.broker import Timeout  # noqa: TC001 - typer reads it
 from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, load, load_deployed
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, load, load_deployed, require_named
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
@@ -82,6 +82,7 @@ def destroy(
       clusterkit cluster destroy --yes
     """
     loaded = load(cluster)
+    require_named(cluster, loaded)
     if lines := contents.describe(loaded, keep_servers=keep_servers):
         listing = "\n  ".join([f"destroying cluster {loaded.name} deletes:", *lines])
         stderr.print(listing, markup=False, emoji=False, highlight=False, soft_wrap=True)

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed, require_named
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -37,6 +37,7 @@ def repair(
       clusterkit repair --cluster production --yes --json
     """
     loaded = load_deployed(cluster, connects=False)
+    require_named(cluster, loaded)
 
     def confirm(steps: list[Step]) -> None:
         confirm_steps("\n\n".join(map(_describe, steps)), "a repair needs your confirmation", yes=yes)

@@ -12,7 +12,7 @@ import typer
 from rich.text import Text
 
 from clusterkit.ops.cli.console import confirm_action, print_json, print_line, single_phase, stderr, stdout
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed, require_named
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -328,6 +328,7 @@ def drop(
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
     loaded, selection = _select(cluster, wanted.between(since, until), job, dead=dead, every=every)
+    require_named(cluster, loaded)
     source = selection.source
     gap = _warn_of_gap(loaded, source)
     surveyed = dead_letters.survey(loaded, selection, _slow_progress())
