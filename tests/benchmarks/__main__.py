@@ -7,7 +7,6 @@ import functools
 import json
 import signal
 import sys
-import textwrap
 import time
 from dataclasses import asdict
 from pathlib import Path
@@ -24,35 +23,22 @@ from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.everyday import tables, works
 from tests.benchmarks.everyday.systems import Setup
 from tests.benchmarks.processes import MeasureError
-from tests.benchmarks.samples import Table
 from tests.benchmarks.soak import report as soak_report
 from tests.benchmarks.soak import run as soak
 from tests.benchmarks.soak.record import Record
 from tests.benchmarks.workload import Workload
-from tests.benchmarks.workloads import (
-    calls,
-    collect,
-    cpu,
-    cpumap,
-    dask,
-    drain,
-    publish,
-    stored,
-    waiting,
-)
+from tests.benchmarks.workloads import collect, dask, drain, publish, waiting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-WORKLOADS = {
-    module.WORKLOAD.name: module.WORKLOAD
-    for module in (publish, drain, stored, waiting, cpu, calls, cpumap, collect)
-} | {workload.name: workload for workload in dask.WORKLOADS}
+WORKLOADS = {module.WORKLOAD.name: module.WORKLOAD for module in (publish, drain, waiting, collect)} | {
+    workload.name: workload for workload in dask.WORKLOADS
+}
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
 SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
-IMAGES = ROOT / "docs" / "images"
 
 
 def main() -> None:
@@ -111,8 +97,10 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
             hint = did_you_mean(name, known, otherwise="There are")
             parser.error(f"there is no benchmark {name!r}. {hint}")
     separate = next((name for name in options.bench if name in SEPARATE), "")
-    if separate and (len(options.bench) > 1 or options.write):
-        parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
+    if separate and len(options.bench) > 1:
+        parser.error(f"BENCH={separate} runs alone")
+    if options.write and set(options.bench).isdisjoint(SIZING):
+        parser.error("WRITE needs BENCH=soak or BENCH=replicas: copy other tables into the pages")
     _check_sizing(parser, options)
     _check_everyday(parser, options)
     _check_peers(parser, options)
@@ -178,8 +166,6 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
                 table = workload.run(place, repeats, progress.doing, quick=options.quick)
                 found.append({"machine": there, **table.to_json()})
                 keep(found[-1], place.directory)
-                if options.write:
-                    write(table, there)
                 if not options.json:
                     console.print(report.terminal(table))
                     console.print(report.footnotes(table), style="dim", highlight=False)
@@ -312,16 +298,6 @@ def keep(found: dict[str, Any], directory: Path) -> None:
     stamp = time.strftime("%Y%m%d-%H%M%S")
     path = directory / f"{stamp}-{found['bench']}.json"
     path.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
-
-
-def write(table: Table, there: dict[str, str]) -> None:
-    """Write a table, its chart and the machine description to docs/performance.md, if it has that table."""
-    picture = IMAGES / f"bench-{table.bench}.svg"
-    *rows, method = report.markdown(table, f"images/{picture.name}").split("\n")
-    wrap = functools.partial(textwrap.fill, width=120, break_on_hyphens=False)
-    text = "\n".join([*rows, wrap(method), "", wrap(machine.measured(there))])
-    if report.update_page(table.bench, text):
-        picture.write_text(report.svg(table), encoding="utf-8")
 
 
 if __name__ == "__main__":

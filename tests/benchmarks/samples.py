@@ -80,10 +80,6 @@ class Table:
     """By system."""
     seconds: float = 0.0
     """How long it took to measure."""
-    logarithmic: bool = False
-    """Whether the chart of the main value uses a logarithmic scale."""
-    cpu_of: str = "per task"
-    """The denominator of the CPU time, for column headings and the chart's label."""
 
     def to_json(self) -> dict[str, Any]:
         """Return the table as JSON-serialisable values."""
@@ -127,7 +123,3 @@ def _median_ratio(values: Sequence[tuple[float, float]]) -> float | None:
     return statistics.median(ratios) if ratios else None
 
 
-def percentile(values: Sequence[float], share: float) -> float:
-    """Return the nearest-rank percentile of ``values``; ``share`` is between 0 and 1."""
-    ordered = sorted(values)
-    return ordered[max(-(-len(ordered) * round(share * 100) // 100) - 1, 0)]

@@ -56,7 +56,7 @@ class Scene:
         self.log = self.directory / "log"
         self.directory.mkdir(exist_ok=True)
         operator = ClusterFile.load(str(cluster.operator_file))
-        self._operator_url, self.result_url = operator.broker_url, operator.result_url
+        self._operator_url = operator.broker_url
         self._peers_url = peers_url
         socket = cluster.home / "supervisor" / "supervisor.sock"
         transport = SupervisorTransport(None, None, f"unix://{socket}")

@@ -12,9 +12,8 @@ import psutil
 
 from tests.benchmarks.scene import Place, Scene
 
-#: noop: empty tasks. nap: sleep 10 ms. compute: CPU-bound, one task at a time per process.
-#: stored: no-ops with results.
-Kind = Literal["noop", "nap", "compute", "stored"]
+#: noop: empty tasks. nap: sleep 10 ms.
+Kind = Literal["noop", "nap"]
 #: Concurrency per process for tasks that sleep.
 WAITING: Final[dict[Kind, int]] = {"nap": 100}
 
@@ -52,18 +51,8 @@ class System:
         return Place(self.queue or _PEER_QUEUES[self.module])
 
 
-_KIT_QUEUES: Final[dict[Kind, str]] = {
-    "noop": "drain",
-    "nap": "waits",
-    "compute": "steady",
-    "stored": "steady",
-}
-_KIT_NODES: Final[dict[Kind, tuple[str, ...]]] = {
-    "noop": ("drain",),
-    "nap": ("waits-1", "waits-2"),
-    "compute": ("steady",),
-    "stored": ("steady",),
-}
+_KIT_QUEUES: Final[dict[Kind, str]] = {"noop": "drain", "nap": "waits"}
+_KIT_NODES: Final[dict[Kind, tuple[str, ...]]] = {"noop": ("drain",), "nap": ("waits-1", "waits-2")}
 _PEER_QUEUES: Final = {
     "benchwork.stock": "celery",
     "benchwork.dramatiq_tasks": "dramatiq",
@@ -84,8 +73,7 @@ def _node(name: str, scene: Scene, kind: Kind) -> AbstractContextManager[list[ps
 def _stock(scene: Scene, kind: Kind, *options: str) -> AbstractContextManager[list[psutil.Process]]:
     worker = ("celery", "--app", "benchwork.stock", "worker", *options)
     if kind not in WAITING:
-        backend = {"CELERY_RESULT_BACKEND": scene.result_url} if kind == "stored" else {}
-        return scene.processes((*worker, "--concurrency", str(scene.cores)), **backend)
+        return scene.processes((*worker, "--concurrency", str(scene.cores)))
     green = ("--pool", "gevent", "--concurrency", str(WAITING[kind]))
     return scene.processes(*((*worker, *green, "--hostname", f"{n}@bench") for n in range(scene.cores)))
 
@@ -103,7 +91,7 @@ def _stock_tuned(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil
 def _dramatiq(
     scene: Scene, kind: Kind, /, **environment: str
 ) -> AbstractContextManager[list[psutil.Process]]:
-    threads = {"noop": 8, **WAITING}.get(kind, 1)
+    threads = {"noop": 8, **WAITING}[kind]
     return scene.processes(
         (
             "dramatiq",
@@ -118,7 +106,7 @@ def _dramatiq(
 
 
 def _taskiq(scene: Scene, kind: Kind) -> AbstractContextManager[list[psutil.Process]]:
-    at_once = {"noop": 100, **WAITING}.get(kind, 1)
+    at_once = {"noop": 100, **WAITING}[kind]
     return scene.processes(
         (
             *("taskiq", "worker", "benchwork.taskiq_tasks:broker", "--workers", str(scene.cores)),

@@ -20,22 +20,20 @@ WARM = 10
 _AT_ONCE = 100_000
 
 
-def fill(system: System, kind: Kind, count: int, arguments: tuple[int, ...], scene: Scene) -> Marks:
+def fill(system: System, kind: Kind, count: int, scene: Scene) -> Marks:
     """Purge the system's queue, publish ``count`` tasks, and return the record of which ones have run."""
     scene.purge(system.place(kind))
     marks = scene.marks(count)
     for first in range(0, count, _AT_ONCE):
-        words = map(str, (min(count - first, _AT_ONCE), *arguments, "--first", first))
+        words = map(str, (min(count - first, _AT_ONCE), "--first", first))
         scene.measure("benchwork.produce", system.module, kind, *words, environment=system.environment)
     return marks
 
 
-def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
-    system: System, kind: Kind, count: int, arguments: tuple[int, ...], scene: Scene, quick: bool
-) -> Sample:
+def measure(system: System, kind: Kind, count: int, scene: Scene, quick: bool) -> Sample:
     """Fill a queue with ``count`` tasks, start the workers, and measure all but the first tenth."""
     count = count // 50 if quick else count
-    marks = fill(system, kind, count, arguments, scene)
+    marks = fill(system, kind, count, scene)
     with system.workers(scene, kind) as workers:
         scene.all_ran(marks, count // WARM)
         watch = Watch({"workers": workers, "broker": scene.broker})
@@ -51,13 +49,12 @@ def measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
     )
 
 
-CONTENDERS = (systems.KIT_DEFAULT, systems.CELERY, systems.DRAMATIQ, systems.TASKIQ)
 COUNTED = ("The first 10 % of the tasks are an unmeasured warm-up. No results are stored.",)
 
 
 def contender(system: System, kind: Kind, count: int) -> Contender:
     """Return ``system`` with ``count`` tasks of ``kind`` to drain."""
-    return Contender(system.name, system.runs, functools.partial(measure, system, kind, count, ()))
+    return Contender(system.name, system.runs, functools.partial(measure, system, kind, count))
 
 
 WORKLOAD = Workload(

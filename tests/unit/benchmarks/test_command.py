@@ -21,6 +21,7 @@ from tests.benchmarks.processes import MeasureError
         (["everyday", "drain"], "BENCH=everyday runs alone"),
         (["soak", "drain"], "BENCH=soak and BENCH=replicas run alone"),
         (["replicas", "--quick", "--write"], "either QUICK or WRITE"),
+        (["drain", "--write"], "WRITE needs BENCH=soak"),
         (["soak", "--repeats", "2"], "takes no REPEATS"),
         (["drain", "--work", "chord"], "WORK, NOSTOCK and AGAINST need BENCH=everyday"),
         (["drain", "--disk", "5"], "DISK, STORES and PROCESSES need BENCH=everyday"),

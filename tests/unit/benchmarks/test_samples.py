@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from benchwork.marks import Marks
 
-from tests.benchmarks.samples import Pair, Sample, percentile, rows, turns
+from tests.benchmarks.samples import Pair, Sample, rows, turns
 
 
 def sample(value: float, cpu: float = 1.0, **metrics: float) -> Sample:
@@ -53,13 +53,8 @@ def test_workload_specific_metrics_use_the_median() -> None:
     assert rows("kit", pairs)[1].metrics == {"late": 6}
 
 
-@pytest.mark.parametrize(("share", "value"), [(0.5, 50), (0.95, 95), (0.99, 99), (1.0, 100)])
-def test_percentiles_are_not_interpolated(share: float, value: float) -> None:
-    assert percentile(list(range(1, 101)), share) == value
 
 
-def test_a_percentile_of_one_value_is_that_value() -> None:
-    assert percentile([7.0], 0.5) == 7.0
 
 
 def test_marks_count_completed_and_duplicate_tasks(tmp_path: Path) -> None:

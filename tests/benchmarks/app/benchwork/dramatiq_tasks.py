@@ -42,12 +42,6 @@ def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@dramatiq.actor(queue_name="dramatiq")
-def compute(number: int, loops: int) -> None:
-    """Keep a core busy."""
-    work.compute(number, loops)
-
-
 class Sender:
     """Publishes with ``send``."""
 

@@ -34,12 +34,6 @@ def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@app.task(queue="steady")
-def compute(number: int, loops: int) -> None:
-    """Keep a core busy."""
-    work.compute(number, loops)
-
-
 @app.task(queue="steady", ignore_result=False)
 def stored(number: int) -> int:
     """Do nothing, and have a result."""

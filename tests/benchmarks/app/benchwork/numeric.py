@@ -5,6 +5,7 @@ python -m benchwork.numeric cluster|dask PROCESSES COUNT LOOPS BYTES     BYTES 0
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import sys
@@ -14,21 +15,29 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from benchwork import mapping, turn
+from benchwork import turn, work
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from concurrent.futures import Executor
+
+
+def cluster(_: int) -> Executor:
+    """Return an executor that calls on the cluster's worker nodes."""
+    from benchwork.kit import app  # noqa: PLC0415 - only this variant needs it
+    from clusterkit.runtime import ClusterExecutor  # noqa: PLC0415
+
+    return ClusterExecutor(app=app)
 
 
 @contextmanager
-def dask(count: int) -> Iterator[mapping.Mapper]:
+def dask(count: int) -> Iterator[Executor]:
     """Call in ``count`` worker processes of Dask's `distributed`, on loopback."""
     from distributed import Client  # noqa: PLC0415 - only this variant needs it
 
     options = {"host": "127.0.0.1", "dashboard_address": None, "silence_logs": logging.ERROR}
     with Client(n_workers=count, threads_per_worker=1, **options) as client:
-        executor = client.get_executor(pure=False)
-        yield lambda loops, items, _: list(executor.map(mapping.function(loops), items))
+        yield client.get_executor(pure=False)
 
 
 def main() -> None:
@@ -37,11 +46,12 @@ def main() -> None:
     processes, count, loops, size = map(int, rest)
     random = np.random.default_rng(0)
     items = [random.random(size // 8) if size else number for number in range(count)]
-    with {"cluster": mapping.cluster, "dask": dask}[name](processes) as mapper:
-        mapper(loops, items[: max(count // 20, 4 * processes)], 0)
+    function = functools.partial(work.spun, loops) if loops else work.following
+    with {"cluster": cluster, "dask": dask}[name](processes) as executor:
+        list(executor.map(function, items[: max(count // 20, 4 * processes)]))
         turn.wait()
         started = time.perf_counter()
-        results = mapper(loops, items, 0)
+        results = list(executor.map(function, items))
         seconds = time.perf_counter() - started
         right = np.array_equal(results, np.add(items, 1))
         print(json.dumps({"seconds": seconds, "right": right}), flush=True)  # noqa: T201

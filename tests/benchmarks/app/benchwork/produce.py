@@ -2,7 +2,7 @@
 
 After warming up, it prints "ready" and waits for a line, while the benchmark measures the broker.
 
-python -m benchwork.produce MODULE TASK COUNT [ARGUMENT ...]
+python -m benchwork.produce MODULE TASK COUNT
 """
 
 from __future__ import annotations
@@ -24,13 +24,12 @@ def main() -> None:
     parser.add_argument("module")
     parser.add_argument("task")
     parser.add_argument("count", type=int)
-    parser.add_argument("arguments", type=int, nargs="*")
     parser.add_argument("--first", type=int, default=0, help="number of the first task")
     options = parser.parse_args()
     sender = importlib.import_module(options.module).Sender()
     numbers = range(options.first, options.first + options.count)
     try:
-        found = _flat_out(sender, options, [(number, *options.arguments) for number in numbers])
+        found = _flat_out(sender, options, [(number,) for number in numbers])
         print(json.dumps(found), flush=True)  # noqa: T201 - the answer
         sys.stdin.readline()  # the benchmark measures the broker before the connection closes
     finally:

@@ -40,19 +40,6 @@ def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@app.task
-def compute(number: int, loops: int) -> None:
-    """Keep a core busy."""
-    work.compute(number, loops)
-
-
-@app.task
-def stored(number: int) -> int:
-    """Do nothing, and have a result."""
-    work.noop(number)
-    return number
-
-
 class Sender:
     """Publishes with ``apply_async``."""
 

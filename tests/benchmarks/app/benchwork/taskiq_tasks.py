@@ -33,13 +33,7 @@ async def nap(number: int) -> None:
     marks.here().ran(number)
 
 
-@broker.task(task_name="compute")
-def compute(number: int, loops: int) -> None:
-    """Keep a core busy; no coroutine, so that taskiq runs it in a thread."""
-    work.compute(number, loops)
-
-
-_TASKS: Final[dict[str, Any]] = {task.task_name: task for task in (noop, nap, compute)}
+_TASKS: Final[dict[str, Any]] = {task.task_name: task for task in (noop, nap)}
 
 
 class Sender:

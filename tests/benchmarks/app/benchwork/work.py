@@ -23,12 +23,6 @@ def spin(loops: int) -> int:
     return value
 
 
-def compute(number: int, loops: int) -> None:
-    """Keep a core busy, then record the run."""
-    spin(loops)
-    marks.here().ran(number)
-
-
 def following(number: int) -> int:
     """Return the next number: the least that a function that is mapped can do."""
     return number + 1
