@@ -6,11 +6,19 @@ class, and breaks a later import of setuptools. pip has no public parser, so pyp
 
 import json
 import sys
-from typing import Any
+from typing import Any, cast
 
 from pip._internal.exceptions import PipError
-from pip._internal.network.session import PipSession
 from pip._internal.req.req_file import RequirementsFileParser, get_line_parser
+lazy from pip._internal.network.session import PipSession
+
+
+class _Session:
+    """Creates pip's HTTP session only for an included URL. That takes longer than all the rest."""
+
+    def get(self, url: str) -> Any:
+        """Download an included file."""
+        return PipSession().get(url)
 
 
 class _Parser(RequirementsFileParser):
@@ -25,7 +33,7 @@ class _Parser(RequirementsFileParser):
 
 def main(file: str) -> None:
     """Print a `requirements.Line` for each line of ``file``, and the files read; or exit with pip's error."""
-    parser = _Parser(PipSession(), get_line_parser(None))
+    parser = _Parser(cast("PipSession", _Session()), get_line_parser(None))
     try:
         lines = [
             {

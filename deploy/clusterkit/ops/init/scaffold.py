@@ -7,6 +7,7 @@ import tomllib
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -149,7 +150,8 @@ def _one_line(value: object) -> str:
     return json.dumps(value, ensure_ascii=False) if "\n" in text else text
 
 
-def _render(template: str, **values: Any) -> str:
+@cache
+def _templates() -> jinja2.Environment:
     environment = jinja2.Environment(  # noqa: S701 - YAML, not HTML
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
         undefined=jinja2.StrictUndefined,
@@ -158,7 +160,11 @@ def _render(template: str, **values: Any) -> str:
     )
     environment.filters["yaml"] = _one_line
     environment.filters["quoted"] = lambda text: json.dumps(text, ensure_ascii=False)
-    return environment.get_template(f"{template}.yml.j2").render(values)
+    return environment
+
+
+def _render(template: str, **values: Any) -> str:
+    return _templates().get_template(f"{template}.yml.j2").render(values)
 
 
 def _inventories(root: Path, found: Detected, existing: str, package: str) -> dict[Path, str]:
