@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import gc
+import subprocess
 from collections.abc import Iterator
 
 import pytest
+from hypothesis.internal.conjecture import providers
 from kombu import pools
 from kombu.transport import memory, virtual
 
+from tests.support.commands import forkedprocess
 from tests.support.suite import processstate
+
+# Hypothesis takes constants from the source of all imported modules, which costs each process seconds.
+_WITH_CONSTANTS = ("/clusterkit/runtime/contract/", "/clusterkit/runtime/worker/")
+vars(providers)["is_local_module_file"] = lambda path: any(folder in path for folder in _WITH_CONSTANTS)
+gc.set_threshold(20_000)  # a tenth of the collections
 
 
 # pytest sets up a scope's automatic fixtures of this file before those of the folders and files below it.
 @pytest.fixture(autouse=True, scope="module")
 def _restore_after_file() -> Iterator[None]:
-    """Undo the changes that a file's fixtures made to process-wide state."""
+    """Undo the changes that a file's fixtures made to process-wide state, and fork the usual programs."""
     gc.collect()
     gc.freeze()  # or each full collection would scan all that the earlier files have left
-    with processstate.restored():
+    with processstate.restored(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess, "Popen", forkedprocess.Popen)
         yield
 
 

@@ -5,7 +5,7 @@ make and ansible-runner start Python as usual, and `forking/sitecustomize.py` pa
 and standard streams to a server. The modules of the kit that a command imports on demand are not preloaded.
 
 Forks share a hash seed and a CPU affinity, and receive no signals. A test that depends on any of these starts
-its command directly.
+its command directly. `forkedprocess` is the second client of these servers, for unit and component tests.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import runpy
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -41,31 +42,53 @@ _PRELOADED = {
     "module": """argparse base64 concurrent.futures.thread configparser ctypes dataclasses datetime grp
         hashlib json logging platform shlex syslog tarfile typing urllib.request uuid
         xmlrpc.client zipfile""",
+    "agent": "__future__ base64 hashlib json typing",
+    "celery": """celery.__main__ celery.app.amqp celery.app.task celery.apps.beat celery.backends.redis
+        celery.bin.celery kombu.transport.pyamqp""",
+    "inventory": "ansible.cli.inventory ansible.vars.hostvars",
+    "pip": "pip._internal.cli.main pip._internal.commands.download pip._internal.commands.install",
+    "runtime": "clusterkit.runtime.release.manifest celery.backends.redis kombu.transport.pyamqp",
 }
+#: The programs that `forking/sitecustomize.py` hands over.
+_HOOKED = ("command", "playbook", "module")
+_STARTING = threading.Lock()
 #: Prefixes of the variables that are read during these imports.
 _READ_AT_IMPORT = ("ANSIBLE_", "PYTHON", "COLUMNS")
 
 
 def environment(variables: dict[str, str]) -> dict[str, str]:
     """Return ``variables`` with which a command in this checkout is forked, unless they have PYTHONPATH."""
-    return {"PYTHONPATH": str(_HOOK.parent), "TEST_FORK_SERVERS": _start()} | variables
+    for program in _HOOKED:
+        address(program)
+    return {"PYTHONPATH": str(_HOOK.parent), "TEST_FORK_SERVERS": _folder()} | variables
+
+
+def address(program: str, *settings: object) -> str:
+    """Return the socket of the server for ``program`` and ``settings``, which exits with this process."""
+    with _STARTING:
+        return _start(program, settings)
 
 
 @functools.cache
-def _start() -> str:
-    """Start the servers, which exit with this process. Return the directory of their sockets."""
+def _folder() -> str:
+    folder = tempfile.TemporaryDirectory(dir="/tmp")  # a socket's path must be short
+    atexit.register(folder.cleanup)
+    return folder.name
+
+
+@functools.cache
+def _start(program: str, settings: tuple[object, ...]) -> str:
+    path = f"{_folder()}/{program}{hash(settings) if settings else ''}"
     cleanup = contextlib.ExitStack()
     atexit.register(cleanup.close)
-    folder = cleanup.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))  # a socket's path must be short
-    for program in _PRELOADED:
-        with socket.create_server(f"{folder}/{program}", family=socket.AF_UNIX) as listener:
-            command = [sys.executable, "-I", __file__, program, str(listener.fileno())]
-            server = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[listener.fileno()]
-            )
-            cleanup.enter_context(server)
-            cleanup.callback(server.kill)
-    return folder
+    with socket.create_server(path, family=socket.AF_UNIX) as listener:
+        command = [sys.executable, "-I", __file__, program, str(listener.fileno())]
+        server = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[listener.fileno()]
+        )
+    cleanup.enter_context(server)
+    cleanup.callback(server.kill)
+    return path
 
 
 def _reopen_streams() -> None:
@@ -79,11 +102,13 @@ def _preload(program: str) -> None:
     _reopen_streams()
     gc.disable()
     prepare_for_ansible()
+    if program == "inventory":  # as ansible/bin/read-inventory does before these imports
+        os.environ.update(ANSIBLE_INVENTORY_ANY_UNPARSED_IS_FAILED="1", ANSIBLE_FORCE_COLOR="0")
     for name in _PRELOADED[program].split():
         importlib.import_module(name)
     if program == "command":
         sys.modules["clusterkit.ops.state.credentials.vault"].Vault(typed="imports Ansible").encrypt(b"")
-    elif program == "playbook":
+    elif program in {"playbook", "inventory"}:
         loader = vars(sys.modules["ansible.plugins.loader"])
         loader["init_plugin_loader"]()
         vars(sys.modules["ansible.cli"])["init_plugin_loader"] = lambda _: None  # a second call would warn
@@ -105,7 +130,8 @@ def _serve(program: str, listener: socket.socket) -> list[str]:
             streams = socket.recv_fds(client, 1, 3)[1]
             for stream in streams:
                 opened.callback(os.close, stream)
-            prefix, arguments, variables, directory = marshal.load(request)  # noqa: S302 - from this user
+            # Without a prefix, the client has chosen the server for its interpreter and settings.
+            prefix, arguments, variables, directory, has_session = marshal.load(request)  # noqa: S302 - ours
             os.chdir(directory)
             os.environ.clear()
             os.environ.update(variables)
@@ -116,11 +142,13 @@ def _serve(program: str, listener: socket.socket) -> list[str]:
                 os.dup2(1, 2)
                 preloaded_for = settings
                 signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
-            if settings != preloaded_for or prefix != sys.prefix:
-                client.sendall(b"refused")
+            if prefix and (settings != preloaded_for or prefix != sys.prefix):
+                client.sendall(struct.pack("i", 0))
             elif not os.fork():
                 listener.close()
                 _fork_for(client)
+                if has_session:
+                    os.setsid()
                 for number, stream in enumerate(streams):
                     os.dup2(stream, number)
                 return list(arguments)
@@ -128,7 +156,10 @@ def _serve(program: str, listener: socket.socket) -> list[str]:
 
 
 def _fork_for(client: socket.socket) -> None:
-    """Fork, and return in the child. The parent reports its exit code, or kills it if ``client`` leaves."""
+    """Fork, and return in the child.
+
+    The parent sends the child's process ID and then its wait status, or kills it if ``client`` leaves.
+    """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if not (child := os.fork()):
         return
@@ -140,8 +171,8 @@ def _fork_for(client: socket.socket) -> None:
 
     try:
         threading.Thread(target=kill_when_abandoned).start()
-        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-        client.sendall(b"%d" % (code if code >= 0 else 128 - code))
+        client.sendall(struct.pack("i", child))
+        client.sendall(struct.pack("i", os.waitpid(child, 0)[1]))
     finally:
         os._exit(0)
 
@@ -149,20 +180,36 @@ def _fork_for(client: socket.socket) -> None:
 def _main(program: str, listener: str) -> None:
     arguments = _serve(program, socket.socket(fileno=int(listener)))
     _reopen_streams()
-    if program == "playbook":
+    if program in {"playbook", "inventory"}:
         # Ansible creates a run's temporary directory whenever it reads this setting, normally at import.
         constants = vars(sys.modules["ansible.constants"])
         constants["DEFAULT_LOCAL_TMP"] = constants["config"].get_config_value("DEFAULT_LOCAL_TMP")
     if program == "module":
         sys.argv = [""]
         exec(sys.stdin.buffer.read(), {"__name__": "__main__"})  # noqa: S102
-    elif arguments[0] == "-m":
-        sys.argv = arguments[1:]
-        sys.path.insert(0, str(Path.cwd()))
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = arguments
-        runpy.run_path(sys.argv[0], run_name="__main__")
+        _run(arguments)
+
+
+def _run(arguments: list[str]) -> None:
+    """Run the code, module or script in Python's ``arguments``, and follow the options -B, -I and -P."""
+    options = ""
+    while not options.endswith(("c", "m")) and arguments[0].startswith("-"):
+        options += arguments.pop(0)
+    sys.argv = arguments
+    sys.dont_write_bytecode = "B" in options or bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
+    tempfile.tempdir = None
+    if "I" not in options:
+        sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    if options.endswith("c"):
+        exec(arguments[0], {"__name__": "__main__"})  # noqa: S102
+    elif options.endswith("m"):
+        sys.path[:0] = [] if "P" in options else [str(Path.cwd())]
+        sys.modules.pop(arguments[0], None)  # `runpy` warns of a module that has been imported
+        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.path[:0] = [] if "P" in options else [str(Path(arguments[0]).parent)]
+        runpy.run_path(arguments[0], run_name="__main__")
 
 
 if __name__ == "__main__":

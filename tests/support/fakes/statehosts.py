@@ -18,7 +18,14 @@ sys.path.append({str(Path(__file__).parent)!r})
 import statehosts
 statehosts.host_ssh.commands = statehosts.StateHosts(pathlib.Path(os.environ["TEST_STATE_HOSTS"])).commands
 """
-_UNLESS_DOWN = 'test -e "$0.down" && echo No route to host >&2 && exit 255; exec "$@" "$0"'
+#: Goes to the host's root, by which `down` finds the session. Fails as SSH does if the host is down.
+_LOGIN = """import os, sys
+os.makedirs(sys.argv[1], exist_ok=True)
+os.chdir(sys.argv[1])
+if os.path.exists(sys.argv[1] + ".down"):
+    print("No route to host", file=sys.stderr)
+    sys.exit(255)
+"""
 
 
 @dataclass(frozen=True)
@@ -28,8 +35,8 @@ class StateHosts:
     folder: Path
 
     def commands(self, cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
-        python = [sys.executable, "-I", "-S", "-c", host_ssh.BOOTSTRAP]
-        return {host: ["/bin/sh", "-c", _UNLESS_DOWN, str(self.folder / host), *python] for host in hosts}
+        python = [sys.executable, "-I", "-S", "-c", _LOGIN + host_ssh.BOOTSTRAP]
+        return {host: [*python, str(self.folder / host)] for host in hosts}
 
     def state(self, host: str) -> Path:
         """Return the folder with the state of the cluster `test` on ``host``."""
@@ -46,7 +53,7 @@ class StateHosts:
             Path(f"{root}.down").touch()
         for process in psutil.Process().children(recursive=True):
             with contextlib.suppress(psutil.Error):
-                if roots.intersection(process.cmdline()):
+                if process.cwd() in roots:
                     process.kill()
         try:
             yield

@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import shutil
+import subprocess
 import tarfile
 import threading
 import zipfile
@@ -22,6 +23,7 @@ from clusterkit.ops.state.sharing import layer, shared
 from tests.component.ops.build.test_release import OTHER, OWN, ROOT
 from tests.component.ops.build.test_wheelhouse import sdist, wheel
 from tests.component.ops.state.sharing.test_shared import changing, pulled
+from tests.support.commands.forkedprocess import UNFORKED
 from tests.support.harness import WAIT_TIMEOUT
 from tests.unit.ops.conftest import HOSTS, SETTINGS, Inventory
 
@@ -190,7 +192,8 @@ def test_a_compiled_wheel_is_reused_only_with_the_signature_of_the_vault(team, m
 
 
 @pytest.mark.parametrize("line", ["paint", "{index}/paint-1-py3-none-any.whl"])
-def test_a_changed_line_neither_reads_nor_writes_a_large_wheel(team, line):
+def test_a_changed_line_neither_reads_nor_writes_a_large_wheel(team, line, monkeypatch):
+    monkeypatch.setattr(subprocess, "Popen", UNFORKED)
     with zipfile.ZipFile(wheel(team.index, "paint"), "a") as large:
         large.writestr("model", os.urandom(LARGE))
     team.require(line.format(index=team.index))

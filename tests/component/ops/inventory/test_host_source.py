@@ -111,11 +111,13 @@ class Team:
 
 
 @pytest.fixture
-def team(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Team:
+def team(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> Team:
     """A clone that has not deployed. To try another Ansible, put its folder in TEST_ANSIBLE_BIN."""
     folder = os.environ.get("TEST_ANSIBLE_BIN", Path(sys.executable).parent)
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    monkeypatch.setenv("ANSIBLE_HOME", str(inventory.root / "ansible-home"))
+    monkeypatch.setenv("ANSIBLE_HOME", str(tmp_path_factory.getbasetemp() / "ansible-home"))
     team = Team(inventory, monkeypatch)
     team.use("cloud.sh")
     team.returns()
@@ -237,6 +239,7 @@ def test_runs_a_plugin_from_the_teams_collections(team: Team) -> None:
 
 
 def test_refuses_a_folder_with_an_unreadable_part_and_quotes_none_of_it(team: Team) -> None:
+    team.write("ansible.cfg", "")  # starts a new interpreter, in which the script configures Ansible
     team.write("prod/good.ini", "[mq]\nh1\n")
     team.write("prod/bad.ini", f"[mq]\nh2 {SECRET}\n")
     team.use("prod", **dict.fromkeys(ROLES, "mq"))

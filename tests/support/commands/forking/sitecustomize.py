@@ -13,9 +13,11 @@ def _hand_over(program: str) -> None:
     server = _socket.socket(_socket.AF_UNIX)
     server.connect(f"{os.environ['TEST_FORK_SERVERS']}/{program}")
     server.sendmsg([b"."], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("3i", 0, 1, 2))])
-    server.sendall(marshal.dumps((sys.prefix, sys.orig_argv[1:], dict(os.environ), os.getcwd())))
-    if (code := server.recv(8)) != b"refused":
-        os._exit(int(code or 1))
+    server.sendall(marshal.dumps((sys.prefix, sys.orig_argv[1:], dict(os.environ), os.getcwd(), False)))
+    if server.recv(4) != bytes(4):  # the fork's process ID, which is 0 if the server refuses
+        status = server.recv(4)
+        code = os.waitstatus_to_exitcode(*struct.unpack("i", status)) if status else 1
+        os._exit(code if code >= 0 else 128 - code)
     server.close()
 
 
