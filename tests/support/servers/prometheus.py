@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import shutil
@@ -14,7 +15,6 @@ from urllib.parse import urlencode
 
 import httpx
 import pytest
-import yaml
 
 from tests.support.servers.ports import free_ports
 
@@ -35,7 +35,7 @@ def program(name: str) -> str:
 def problems(rules: Path, tests: list[dict[str, Any]]) -> str:
     """Run promtool unit ``tests`` against ``rules``; return the output if they fail, otherwise ""."""
     file = rules.parent / "tests.yml"
-    file.write_text(yaml.safe_dump({"rule_files": [rules.name], "tests": tests}))
+    file.write_text(json.dumps({"rule_files": [rules.name], "tests": tests}))  # YAML is much slower to write
     command = [program("promtool"), "test", "rules", str(file)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr if done.returncode else ""

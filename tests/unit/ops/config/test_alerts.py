@@ -7,6 +7,7 @@ Each line of a series is a metric and its values every 30 s, in promtool's notat
 from __future__ import annotations
 
 import inspect
+import json
 import re
 import sys
 from dataclasses import dataclass
@@ -15,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-import yaml
 
 from clusterkit.ops.config import alerts
 from clusterkit.ops.inventory.model import Alerts
@@ -323,6 +323,7 @@ CASES = (
 
 #: Scenario -> the series that differ from a healthy cluster.
 QUIET = {
+    "a healthy cluster": "",
     # The old worker finishes a long task and requeues the others. The new one is full of long tasks.
     "a release": """
         clusterkit_queue_messages_ready{queue="cpu"} 3x900
@@ -423,10 +424,26 @@ def rules_of_a_monitor(inventory: Inventory) -> dict[str, Any]:
 
 
 def promtool(folder: Path, inventory: Inventory, tests: list[dict[str, Any]]) -> str:
-    """Run ``tests`` against the rules and return promtool's failure output."""
-    rules = folder / "rules.yml"
-    rules.write_text(yaml.safe_dump(rules_of_a_monitor(inventory)))
-    return prometheus.problems(rules, tests)
+    """Run ``tests``, and return promtool's failure output.
+
+    A test gets only the rules that read a metric which it changes, because all rules would take ten times as
+    long. The others see a healthy cluster, and a test without changes runs them all on that.
+    """
+    (group,) = rules_of_a_monitor(inventory)["groups"]
+    failures = []
+    for test in tests:
+        changed = test.pop("changed")
+        rules = [rule for rule in group["rules"] if not changed or changed & words(rule["expr"])]
+        assert rules, f"no rule reads {changed}"
+        read = words(str(rules))  # annotations have queries too
+        series = [each for each in test["input_series"] if each["series"].partition("{")[0] in read]
+        (folder / "rules.yml").write_text(json.dumps({"groups": [group | {"rules": rules}]}))
+        failures.append(prometheus.problems(folder / "rules.yml", [test | {"input_series": series}]))
+    return "".join(failures)
+
+
+def words(expression: str) -> set[str]:
+    return set(re.findall(r"\w+", expression))
 
 
 def promtool_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str, Any]:
@@ -434,6 +451,7 @@ def promtool_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str
     values = dict(line.strip().split(" ", 1) for line in (WELL + series).splitlines() if line.strip())
     return {
         "name": name,
+        "changed": set(re.findall(r"(\w+){", series)),
         "interval": "30s",
         "input_series": [
             {"series": value.replace("{", '{cluster="test",'), "values": those}
@@ -465,7 +483,9 @@ def with_a_missed_scrape(test: dict[str, Any], index: int) -> dict[str, Any]:
         for part in series["values"].split():
             first, step, more = re.fullmatch(r"(.+?)([+-][\d.]+)?(?:x(\d+))?", part).groups()
             count = int(more or 0) + (first != "_" or not more)
-            samples += [f"{float(first) + float(step) * n:f}" if step else first for n in range(count)]
+            samples += [
+                f"{float(first) + float(step) * n:f}" if step else first for n in range(min(count, index + 3))
+            ]
         if not series["series"].startswith("up{") and index < len(samples):
             series["values"] = " ".join([*samples[:index], "stale", *samples[index + 1 : index + 3]])
     return test
