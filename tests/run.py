@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import functools
 import os
 import shlex
 import shutil
@@ -56,6 +57,8 @@ def main() -> None:
     options = []
     if target in LONG_TARGETS:
         options += ["--override-ini=timeout=5400", f"--shard={variables.get('SHARD', '1/1')}"]
+    if target == "test" and not named:  # each test process would spend half a second on importing them
+        options += ["-pno:celery", "-pno:docker_tools"]
     if target == "test-release":
         os.environ["CI"] = "true"  # a missing requirement must fail a release's test, not skip it
     if "--collect-only" not in named:
@@ -213,10 +216,15 @@ def _install(packages: str, purpose: str) -> None:
     """Install ``packages``, which are separated by spaces."""
     _log(f"installing {packages} for {purpose}")
     try:
-        _apt("update")
+        _update_lists()
         _apt("install", "--no-install-recommends", *packages.split())
     except (OSError, subprocess.CalledProcessError) as error:
         _log(f"{packages} could not be installed, those tests will be skipped: {_last_error_line(error)}")
+
+
+@functools.cache
+def _update_lists() -> None:
+    _apt("update")
 
 
 def _unpack(package: str, place: Path, purpose: str, suite: str = "") -> None:
