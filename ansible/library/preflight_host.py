@@ -119,7 +119,7 @@ def can_become_root() -> bool:
     sudo = shutil.which("sudo")
     if not sudo:
         return False
-    return run([sudo, "-n", "true"]).returncode == 0
+    return not run([sudo, "-n", "true"]).returncode
 
 
 def missing_packages(packages: list[Mapping[str, Any]], programs: Mapping[str, str]) -> list[str]:

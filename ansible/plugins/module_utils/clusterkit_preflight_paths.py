@@ -76,7 +76,7 @@ def may_write(user: str, path: str) -> bool:
     except KeyError:
         user = "nobody"
     # The shell's `test`: Ubuntu 26.04's program ignores ACLs and supplementary groups (uutils #13197).
-    return run(["runuser", "-u", user, "--", "sh", "-c", 'test -w "$0" -a -x "$0"', path]).returncode == 0
+    return not run(["runuser", "-u", user, "--", "sh", "-c", 'test -w "$0" -a -x "$0"', path]).returncode
 
 
 def check_devices(host: Host, paths: list[str]) -> Iterator[Problem]:
