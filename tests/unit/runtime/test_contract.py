@@ -95,8 +95,9 @@ def test_every_header_has_a_type() -> None:
     assert headers.Headers.__annotations__.keys() == {*constants(headers), "expires"}
 
 
-def test_the_contract_starts_no_thread_and_opens_no_connection() -> None:
+def test_the_contract_starts_no_thread_and_talks_to_no_server() -> None:
     effects = r"\b(Thread\w*|Timer|Connection|Redis|socket|channel|clone)\(|\b(atexit|register_at_fork)\b"
+    effects += r"|\b(threading\b|store\.\w+\()"
     modules = sorted(Path(contract.__file__).parent.glob("*.py"))
     assert [module.name for module in modules if re.search(effects, module.read_text())] == []
 

@@ -2,14 +2,11 @@
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from clusterkit.ops.build import requirements
 from clusterkit.ops.build.private_files import Selection
 lazy from clusterkit.ops.build.requirements import Line
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @dataclass(frozen=True)
