@@ -121,5 +121,3 @@ def row(name: str, samples: Sequence[Sample], pairs: Sequence[Pair] = ()) -> Row
 def _median_ratio(values: Sequence[tuple[float, float]]) -> float | None:
     ratios = [mine / other for mine, other in values if other]
     return statistics.median(ratios) if ratios else None
-
-

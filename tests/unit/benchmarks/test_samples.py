@@ -53,10 +53,6 @@ def test_workload_specific_metrics_use_the_median() -> None:
     assert rows("kit", pairs)[1].metrics == {"late": 6}
 
 
-
-
-
-
 def test_marks_count_completed_and_duplicate_tasks(tmp_path: Path) -> None:
     seen = Marks.new(tmp_path, 4)
     worker = Marks(tmp_path)
