@@ -315,6 +315,7 @@ def test_pruning_keeps_the_environments_of_kept_releases_and_of_running_processe
     assert not draining.exists()
 
 
+@pytest.mark.long
 def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release(host: Host) -> None:
     shipped = interpreter.pinned("3.12", platform.machine())
     assert shipped

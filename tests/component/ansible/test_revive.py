@@ -6,12 +6,15 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, eventually
 from tests.support.servers import sharedbroker
 
 TASKS = ROOT / "ansible/roles/rabbitmq/tasks/revive.yml"
 
 
+@pytest.mark.long
 def test_a_drained_node_is_revived_unless_it_is_booting(tmp_path: Path) -> None:
     """A node keeps the mark until the end of its boot, and a revival before that fails."""
 

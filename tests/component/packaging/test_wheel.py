@@ -19,6 +19,7 @@ from clusterkit.runtime import __version__
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
 FOLDERS = ("ansible", "compose", "deploy/clusterkit/runtime", "docs", "requirements")
+WHEEL = f"celery_clusterkit-{__version__}-py3-none-any.whl"
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0, **variables: str) -> str:
@@ -33,10 +34,8 @@ def tracked(*paths: str) -> list[str]:
     return run("git", "ls-files", *paths, cwd=ROOT).splitlines()
 
 
-@pytest.fixture(scope="module")
-def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The output of `make dist` in a used checkout that no longer exists."""
-    folder = tmp_path_factory.mktemp("wheel")
+def built(folder: Path, *command: str | Path) -> Path:
+    """Return the `dist/` that ``command`` writes in a used checkout, which is then deleted."""
     kit = folder / "kit"
     for name in tracked():
         (kit / name).parent.mkdir(parents=True, exist_ok=True)
@@ -45,16 +44,23 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (kit / name).mkdir(exist_ok=True)
         (kit / name / "leftover.yml").touch()
     (kit / ".venv").symlink_to(ROOT / ".venv")
-    run("make", "dist", "--assume-old=.venv/.ready", cwd=kit)
+    run(*command, cwd=kit)
     shutil.move(kit / "dist", folder)
     shutil.rmtree(kit)
     return folder / "dist"
 
 
 @pytest.fixture(scope="module")
-def wheel(dist: Path) -> Path:
-    """The command's wheel, which was built from the sdist."""
-    return dist / f"celery_clusterkit-{__version__}-py3-none-any.whl"
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The output of `make dist`. Only a release needs it, so its tests are long."""
+    return built(tmp_path_factory.mktemp("dist"), "make", "dist", "--assume-old=.venv/.ready")
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The command's wheel, which uv builds from the sdist."""
+    command = (BIN / "uv", "build", "--no-build-isolation", "--python", sys.executable)
+    return built(tmp_path_factory.mktemp("wheel"), *command) / WHEEL
 
 
 @pytest.fixture(scope="module")
@@ -86,6 +92,8 @@ def test_the_documented_installation_gets_the_tested_version_of_every_package(to
     assert all(f"Requires-Dist: {pin}" in metadata.read_text() for pin in installed & tested)
 
 
+@pytest.mark.long
+@pytest.mark.release
 def test_dist_has_checksums_of_the_sdist_and_of_each_wheel_and_sbom(dist: Path) -> None:
     names = [f"celery_clusterkit{part}-{__version__}" for part in ("", "_runtime")]
     files = {
@@ -97,6 +105,8 @@ def test_dist_has_checksums_of_the_sdist_and_of_each_wheel_and_sbom(dist: Path) 
     assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
 
 
+@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "has_ansible"), [("clusterkit", True), ("clusterkit_runtime", False)])
 def test_sbom_lists_the_pinned_dependencies(dist: Path, name: str, has_ansible: bool) -> None:
     text = (dist / f"celery_{name}-{__version__}.cdx.json").read_text()
@@ -132,15 +142,17 @@ def test_wheel_has_a_readme_classifiers_a_licence_and_types(wheel: Path) -> None
     assert (package / "clusterkit/ops/py.typed").exists()
 
 
+@pytest.mark.long
+@pytest.mark.release
 def test_command_and_library_share_an_environment_and_are_removed_separately(
-    wheel: Path, tmp_path: Path
+    dist: Path, tmp_path: Path
 ) -> None:
     def pip(*arguments: str | Path) -> None:
         run(BIN / "uv", "pip", *arguments, "--python", "env", cwd=tmp_path)
 
-    library, scripts = next(wheel.parent.glob("*_runtime-*.whl")), tmp_path / "env/bin"
+    library, scripts = next(dist.glob("*_runtime-*.whl")), tmp_path / "env/bin"
     run(BIN / "uv", "venv", "--python", sys.executable, "env", cwd=tmp_path)
-    pip("install", "-c", ROOT / "requirements/control.txt", wheel, library)
+    pip("install", "-c", ROOT / "requirements/control.txt", dist / WHEEL, library)
     assert __version__ in run(scripts / "clusterkit", "--version", cwd=tmp_path)
 
     (module,) = tmp_path.glob("env/lib/*/site-packages/clusterkit/runtime/__init__.py")

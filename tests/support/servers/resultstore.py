@@ -61,7 +61,7 @@ def wait_until(what: str, condition: Callable[[], Any], timeout: float = WAIT_TI
         except redis.exceptions.RedisError, OSError:
             return None
 
-    return eventually(holds, what=what, within=timeout, every=0.05, **options)
+    return eventually(holds, what=what, within=timeout, **{"every": 0.05} | options)
 
 
 @dataclass

@@ -131,10 +131,10 @@ class StoreHosts:
         def marks() -> list[int]:
             return [int(self.run(host, "GET", MARK).split()[1]) for host in hosts]
 
-        elected = str(wait_until("the stores have settled", master, cluster=self))
+        elected = str(wait_until("the stores have settled", master, cluster=self, every=0.5))
         # A mark that came with a synchronization is in the snapshot, where no writes can be counted.
         last = max(marks())
-        wait_until("the next mark", lambda: min(marks()) > last)
+        wait_until("the next mark", lambda: min(marks()) > last, every=0.3)
         return elected
 
     def confirm(self, count: int) -> None:

@@ -380,7 +380,7 @@ CASES = [
         {"celery_settings": "stock", "drills": True},
     ),
     Case("unusable_result_backend", "result_backend", "", {"result_backend": "app"}),
-    hook_case("folder", django() | {"manage.py": MANAGE}, is_gate=True),
+    hook_case("folder", django() | {"manage.py": MANAGE}),
     hook_case("package", django("src/") | {"manage.py": MANAGE, "pyproject.toml": PACKAGE % DJANGO_PACKAGES}),
     hook_case("no-manage", django()),
     hook_case("start", django() | {"manage.py": MANAGE}, finding="start-failure", run=started, settings={}),

@@ -162,7 +162,7 @@ def long(*values: object) -> Any:
 
 @pytest.mark.parametrize(
     "shape",
-    ["poetry", "uv", "uv package", "pipenv", *map(long, ("poetry with [project]", "poetry package", "pdm"))],
+    ["poetry", "uv", "uv package", *map(long, ("pipenv", "poetry with [project]", "poetry package", "pdm"))],
 )
 def test_installs_the_locked_versions_and_refuses_a_stale_lock(shop: Shop, shape: str) -> None:
     tool, text = SHAPES[shape]

@@ -54,7 +54,7 @@ def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "sentry-sdk",
         "urllib3",
     ]
-    install = ["pip", "install", "--quiet", "--no-deps", "--target", str(folder), *packages]
+    install = ["pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", str(folder), *packages]
     subprocess.run([sys.executable, "-m", *install], check=True)
     shutil.copy(ROOT / "tests/apps/modules/scheduleapp.py", folder)
     (folder / "clock").write_text("0")

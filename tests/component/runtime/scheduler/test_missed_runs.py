@@ -245,7 +245,11 @@ def test_a_yearly_entry_keeps_its_success_after_the_records_have_expired(timelin
 
 @pytest.mark.parametrize(
     ("own", "first_day"),
-    [("", "2040-03-22"), ("", "2040-10-25"), ("celery.beat:PersistentScheduler", "2040-10-25")],
+    [
+        pytest.param("", "2040-03-22", marks=pytest.mark.long),
+        ("", "2040-10-25"),
+        pytest.param("celery.beat:PersistentScheduler", "2040-10-25", marks=pytest.mark.long),
+    ],
     ids=["spring", "autumn", "autumn-file"],
 )
 def test_a_week_with_a_restart_a_release_and_a_clock_change_alerts_nobody(

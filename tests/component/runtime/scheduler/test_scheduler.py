@@ -367,7 +367,17 @@ def test_django_celery_beat_follows_the_release_and_keeps_the_admins_entries(
     server: str, tmp_path: Path
 ) -> None:
     packages = ["django-celery-beat", "django-timezone-field", "python-crontab", "cron-descriptor"]
-    install = ["pip", "install", "--quiet", "--no-compile", "--no-deps", "--target", str(tmp_path), *packages]
+    install = [
+        "pip",
+        "install",
+        "--quiet",
+        "--no-compile",
+        "--no-deps",
+        "--no-compile",
+        "--target",
+        str(tmp_path),
+        *packages,
+    ]
     subprocess.run([sys.executable, "-m", *install], check=True)
     subprocess.run([sys.executable, "-B", "-c", DJANGO, server], cwd=tmp_path, check=True)
 
