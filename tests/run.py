@@ -165,8 +165,8 @@ def _provide_servers() -> None:
 
 
 def _provide_packages() -> None:
-    if not shutil.which("chromium"):
-        _install("chromium", "the tests of Flower's pages")
+    if not any(map(shutil.which, ("chromium-headless-shell", "chromium"))):
+        _install("chromium-headless-shell", "the tests of Flower's pages")
     if not Path("/usr/lib/postgresql").exists():
         _install("postgresql", "the tests of a Django project")
     if not all(map(shutil.which, ("jq", "curl", "gpg", "gpg-agent"))):

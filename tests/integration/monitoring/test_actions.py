@@ -27,6 +27,7 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract import pauses, schedule_keys
 from clusterkit.runtime.core.store import revokes
 from tests.support.clients import browser
+from tests.support.clients.browser import shows
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 
@@ -76,15 +77,6 @@ def mark() -> str:
     return uuid.uuid4().hex
 
 
-def shows(page: Page, path: str, *texts: str) -> str:
-    """Load ``path`` until it has all ``texts``, and return its text."""
-
-    def read() -> str:
-        page.goto(path)
-        shown = " ".join(page.locator("main").inner_text().split())
-        return shown if all(text in shown for text in texts) else ""
-
-    return eventually(read, what=f"{path} shows {texts}", every=0.3)
 
 
 def press(page: Page, button: str, confirmation: str = "") -> str:

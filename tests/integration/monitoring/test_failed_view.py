@@ -112,12 +112,8 @@ def flower(cluster: LocalCluster) -> tuple[Celery, ClusterFile]:
 
 def show(page: Page, query: str, number: int) -> None:
     """Open the view Failed until ``number`` tasks that can be retried match ``query``."""
-
-    def is_listed() -> bool:
-        page.goto(f"/tasks?state=failed&{query}")
-        return bool(page.get_by_role("button", name=f"Retry all {number:,}", exact=True).count())
-
-    eventually(is_listed, what=f"{number} match {query}", every=0.5)
+    button = page.get_by_role("button", name=f"Retry all {number:,}", exact=True)
+    browser.load_until(page, f"/tasks?state=failed&{query}", button.count, f"{number} matches")
 
 
 @pytest.mark.gate
@@ -126,7 +122,7 @@ def test_goes_from_the_overview_to_a_burst_and_retries_all_of_it(page: Page, fai
     number, cluster = 55, failing.cluster
     failing.send(range(number))
     burst = page.get_by_label("What happened").get_by_role("link", name=f"{number} failures")
-    eventually(lambda: page.goto("/") and burst.count(), what="the Overview names the burst", every=1)
+    browser.load_until(page, "/", burst.count, "the burst")
     with cluster.without("worker-default"):
         burst.click()
         page.get_by_role("link", name=f"Failed {number}").wait_for()

@@ -74,7 +74,8 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/api/tasks",
     ):
         for auth in (None, (user, "wrong")):
-            assert http_get(url + path, auth).status_code == 401
+            refused = http_get(url + path, auth)
+            assert (refused.status_code, refused.headers["WWW-Authenticate"].split()[0]) == (401, "Basic")
 
 
 @pytest.mark.gate
@@ -140,25 +141,14 @@ def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
 
 
 @pytest.mark.gate
-def test_task_is_listed_and_its_page_shows_the_details(
-    page: Page, cluster: LocalCluster, app: Celery
-) -> None:
+def test_task_is_listed_and_its_page_shows_the_details(page: Page, app: Celery) -> None:
     result = app.send_task("tasks.probes.echo", ["seen in Flower"])
     result.get(timeout=WAIT_TIMEOUT)
-
-    def listed() -> bool:
-        page.goto("/tasks")
-        return result.id in page.content()
-
-    eventually(listed, what="the task is on the tasks page", cluster=cluster, every=0.5)
-    page.locator(f"a[href*='{result.id}']").first.click()
+    link = page.locator(f"a[href*='{result.id}']")
+    browser.load_until(page, "/tasks", link.count, "the task")
+    link.first.click()
     page.wait_for_url(f"**/task/{result.id}")
-
-    def succeeded() -> bool:
-        page.reload()
-        return page.get_by_text("SUCCEEDED").count() > 0
-
-    eventually(succeeded, what="the task's page shows its state", cluster=cluster, every=0.5)
+    page.get_by_text("SUCCEEDED").first.wait_for()
     content = page.content()
     assert "tasks.probes.echo" in content
     assert re.search(r"default(\.\w)?@localhost", content)

@@ -23,8 +23,9 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import Submission, submit_many
 from clusterkit.runtime.core.store import node_reports, revokes
 from clusterkit.runtime.monitor.history import results
-from tests.integration.monitoring.test_actions import audited, ended, press, shows
+from tests.integration.monitoring.test_actions import audited, ended, press
 from tests.support.clients import browser
+from tests.support.clients.browser import shows
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.lab.labcluster import MEASUREMENTS

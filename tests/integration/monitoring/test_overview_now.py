@@ -90,12 +90,12 @@ def test_a_page_updates_or_says_why_it_does_not(tab: Page) -> None:
     tab.evaluate("getSelection().empty()")
     notice.wait_for(state="hidden")
 
-    tab.context.set_extra_http_headers({"Authorization": "Basic YWRtaW46b2xk"})  # admin:old
+    tab.set_extra_http_headers({"Authorization": "Basic YWRtaW46b2xk"})  # admin:old
     try:
         notice.get_by_text("You are signed out.").wait_for()
         assert not tab.locator("#contents").inner_text()
     finally:
-        tab.context.set_extra_http_headers({})
+        tab.set_extra_http_headers({})
     tab.goto("/")
     assert "Signed in as admin, an administrator" in tab.locator("#login").inner_text()
 

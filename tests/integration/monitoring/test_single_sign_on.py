@@ -124,7 +124,7 @@ def sign_in(page: Page, address: str) -> None:
 
 
 def test_people_sign_in_with_their_own_role_and_cannot_forge_another(url: str) -> None:
-    with browser.opened(url, "nobody", "nothing") as page:
+    with browser.opened(url) as page:
         sign_in(page, "ann@example.org")
         page.get_by_role("button", name="Pause").first.click()
         page.locator("[name=reason]").fill("a test")
@@ -142,7 +142,7 @@ def test_people_sign_in_with_their_own_role_and_cannot_forge_another(url: str) -
 
 
 def test_a_page_that_polls_starts_no_login_after_its_session_has_ended(url: str) -> None:
-    with browser.opened(url, "nobody", "nothing") as page:
+    with browser.opened(url) as page:
         sign_in(page, "bob@example.org")
         page.context.clear_cookies()
         page.locator("#stale").wait_for()

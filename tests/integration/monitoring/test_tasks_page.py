@@ -56,7 +56,7 @@ def page(login: tuple[str, str, str], cluster: LiveCluster, app: Celery) -> Iter
 
 def wait_for(page: Page, path: str, text: str) -> Locator:
     """Load ``path`` until it shows ``text``, and return the rows of its list."""
-    eventually(lambda: page.goto(path) and page.get_by_text(text).count(), what=f"{path} has {text}", every=1)
+    browser.load_until(page, path, page.get_by_text(text).count, text)
     return page.get_by_role("table", name="Tasks").locator("tbody tr")
 
 

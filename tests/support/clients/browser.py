@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import httpx
@@ -30,17 +31,20 @@ _DESKTOP, _PHONE = 1280, 390
 
 
 @contextlib.contextmanager
-def opened(url: str, user: str, password: str) -> Iterator[Page]:
-    """Yield a browser tab that is logged in to the Flower at ``url``."""
-    chromium = shutil.which("chromium")
+def opened(url: str, user: str = "", password: str = "") -> Iterator[Page]:
+    """Yield a browser tab for the Flower at ``url``, which is logged in if there is a ``user``."""
+    chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium")
     if not chromium:
-        reason = "chromium is not installed: apt-get install chromium"
+        reason = "Chromium is not installed: apt-get install chromium-headless-shell"
         pytest.fail(reason) if os.environ.get("CI") else pytest.skip(reason)
+    # With `http_credentials`, Playwright would intercept every request and disable the browser's cache.
+    login = {"Authorization": f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"}
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=_QUIET)
         context = browser.new_context(
             base_url=url,
-            http_credentials={"username": user, "password": password},
+            extra_http_headers=login if user else {},
+            reduced_motion="reduce",
             viewport={"width": _DESKTOP, "height": 800},
         )
         context.set_default_timeout(WAIT_TIMEOUT * 1_000)
@@ -56,6 +60,31 @@ def wait_until_recording(page: Page, app: Celery) -> None:
         return "tasks.probes.echo" in page.request.get("/tasks?search=hello").text()
 
     eventually(is_recording, what="the history records", every=1)
+
+
+def load_until(page: Page, path: str, condition: Callable[[], object], what: str) -> None:
+    """Open ``path``, and update it until ``condition`` holds. The page's own update is cheaper than a reload."""
+
+    def holds_after_update() -> object:
+        page.evaluate("async () => { await refresh(); }")
+        return condition()
+
+    page.goto(path)
+    if not condition():
+        eventually(holds_after_update, what=f"{path} shows {what}", every=0.5)
+
+
+def shows(page: Page, path: str, *texts: str) -> str:
+    """Open ``path``, wait until it has all ``texts``, and return its text."""
+    shown = ""
+
+    def has_all() -> bool:
+        nonlocal shown
+        shown = " ".join(page.locator("main").inner_text().split())
+        return all(text in shown for text in texts)
+
+    load_until(page, path, has_all, str(texts))
+    return shown
 
 
 def follow(control: Locator) -> None:
@@ -74,10 +103,11 @@ def confirm(page: Page, button: str) -> None:
 def check_layout(page: Page, name: str) -> None:
     """Assert that the open page fits a phone. Save light, dark and phone pictures in $TEST_SCREENSHOTS."""
     folder = os.environ.get("TEST_SCREENSHOTS")
-    for look, width in (("phone", _PHONE), ("dark", _DESKTOP), ("light", _DESKTOP)):
+    for look in ("phone", "dark", "light") if folder else ("phone", "light"):
+        width = _PHONE if look == "phone" else _DESKTOP
         page.set_viewport_size({"width": width, "height": 600})
-        page.emulate_media(color_scheme="dark" if look == "dark" else "light")
         if folder:
+            page.emulate_media(color_scheme="dark" if look == "dark" else "light")
             page.screenshot(path=Path(folder, f"{name}-{look}.png"), full_page=True, animations="disabled")
         assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{look}: scrolls sideways"
 
