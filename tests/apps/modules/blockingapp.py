@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
-import importlib
 import os
 import signal
 import subprocess
@@ -45,15 +43,6 @@ async def block_async(path: str) -> None:
 @app.task(name="hold_gil")  # type: ignore[untyped-decorator]
 def hold_gil(seconds: int) -> None:
     ctypes.PyDLL(None).sleep(seconds)
-
-
-@app.task(name="query")  # type: ignore[untyped-decorator]
-def query(url: str, sleep: float, seconds: float) -> None:
-    time.sleep(sleep)
-    psycopg2 = importlib.import_module("psycopg2")
-    psycopg2.extensions.set_wait_callback(None)  # eventlet would make this one driver cooperate
-    with contextlib.closing(psycopg2.connect(url)) as connection:
-        connection.cursor().execute("SELECT pg_sleep(%s)", [seconds])
 
 
 @app.task(name="detach")  # type: ignore[untyped-decorator]

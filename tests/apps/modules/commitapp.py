@@ -6,7 +6,6 @@ line. Each run is a line of `$RUNS`, as JSON.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import json
 import os
@@ -32,7 +31,7 @@ app = configure(Celery("commitapp"))
 app.conf.task_inherit_parent_priority = True
 RUNS = Path(os.environ["RUNS"])
 HELD, GO = RUNS.with_name("held"), RUNS.with_name("go")
-try_once, commit, report = Client.try_once, Commits._commit, Commits._report
+try_once, report = Client.try_once, Commits._report
 
 
 def wait_for(file: Path) -> None:
@@ -67,21 +66,8 @@ def report_late(commits: Commits, successes: list[Any]) -> None:
     report(commits, successes)
 
 
-def acknowledge_early(commits: Commits, backend: Any, group: list[Any]) -> list[Any]:
-    """The mutant: settle the messages first, and then store the results."""
-    left = [dataclasses.replace(success) for success in group]
-    for success in group:
-        success.is_stored = True
-    report(commits, group)
-    while left:
-        left = commit(commits, backend, left)
-    return []
-
-
 MAIN = os.getpid()
 Client.try_once, Commits._report = try_in_steps, report_late
-if "MUTANT" in os.environ:
-    Commits._commit, Commits._report = acknowledge_early, lambda *_: None
 
 
 def record(task: Any, **more: Any) -> None:

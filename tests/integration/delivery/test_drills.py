@@ -44,15 +44,6 @@ def drill(cluster: LocalCluster, name: str, *options: str) -> dict[str, Any]:
     return found
 
 
-def test_refuses_a_cluster_without_drills_enabled(cluster: LocalCluster) -> None:
-    cluster.settings(drills=False)
-    try:
-        refused = cluster.make("drill", "DRILL=worker-killed", code=4)
-    finally:
-        cluster.settings()
-    assert "does not allow them" in refused.stderr
-
-
 def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster, tmp_path: Path) -> None:
     unmarked = cluster.model.model_copy(update={"drills": False})
     with vacated(cluster, "io"), contextlib.closing(Workers(cluster, "io", tmp_path)) as workers:

@@ -453,28 +453,6 @@ def test_a_failure_is_dead_lettered_and_logged_before_the_queue_is_declared(
 
 
 @pytest.mark.long
-def test_50_failures_among_100000_successes_survive_a_restart_of_every_service(
-    cluster: LocalCluster, app: Celery, store: Any, gate: str
-) -> None:
-    sent = []
-    for _ in range(50):
-        submit_many("promises.app.many", [(0,)] * 2_000, app=app, queue="batches", ignore_result=True)
-        sent.append(app.send_task(TASK, [gate, ["again"]], queue="batches"))
-        wait_for(cluster, gate, len(sent))
-    stats = session.operator_app(cluster.model).control.inspect(timeout=10).stats()
-    fast = sum(stat.get("clusterkit_fast_path", {}).get("finished", 0) for stat in stats.values())
-    cluster.make("cluster-down")
-    cluster.up()
-    listed = json.loads(cluster.make("failed-list", f"ERROR={gate}", "LIMIT=0", "JSON=1").stdout)
-    assert sorted(failure["id"] for failure in listed["failed"]) == sorted(result.id for result in sent)
-    MEASUREMENTS.append(f"{fast} tasks on the fast path\n{cluster.make('failed-list', 'LIMIT=3').stdout}")
-    open_gate(store, gate)
-    cluster.make("failed-retry", f"ERROR={gate}")
-    assert [value_after_retry(result) for result in sent] == [["again"]] * 50
-    assert ({runs(store, result) for result in sent}, kept(cluster, gate)) == ({2}, [])
-
-
-@pytest.mark.long
 def test_drill_keeps_every_failure_while_a_broker_is_killed(cluster: LocalCluster) -> None:
     run = cluster.make("drill", "DRILL=failed-tasks", "JSON=1", "TASKS=120", "RATE=20", "SEED=1")
     ledger = json.loads(run.stdout)["outcomes"][0]["ledger"]

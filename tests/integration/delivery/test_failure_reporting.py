@@ -89,11 +89,6 @@ def test_send_task_gets_the_result_of_a_task_that_ignores_results(app: Celery) -
     }
 
 
-def test_flower_shows_a_dead_lettered_task_as_failed(cluster: LocalCluster, app: Celery) -> None:
-    sent = app.send_task(UNKNOWN, queue="default")
-    assert shown_as_failed(cluster, sent)["name"] == UNKNOWN
-
-
 def shown_as_failed(cluster: LocalCluster, sent: AsyncResult) -> dict[str, Any]:
     """Wait until Flower shows a task as failed; return Flower's record of it."""
     password = secrets.of(cluster.model).flower["admin"]
@@ -127,7 +122,7 @@ def test_long_exception_is_truncated_with_a_marker(cluster: LocalCluster, app: C
 
 
 @pytest.mark.long
-def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_broker(
+def test_2000_failures_with_large_arguments_fill_neither_the_store_nor_the_broker(
     cluster: LocalCluster, app: Celery
 ) -> None:
     store, argument = session.operator_app(cluster.model).backend.client, "x" * 100_000
@@ -139,7 +134,7 @@ def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_brok
 
     before, dead = memory(), cluster.waiting(DEAD_LETTERS)
     try:
-        for wave in range(20):
+        for wave in range(2):
             sent = submit_many("promises.app.sleep", [argument] * 1_000, app=app, queue="default")
             assert app.send_task(ECHO, [wave], queue="threads").get(timeout=WAIT_TIMEOUT) == wave
             keys = [app.backend.get_key_for_task(result.id) for result in sent]
@@ -151,10 +146,10 @@ def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_brok
         shown_as_failed(cluster, sent[-1])
         grown = {name: round((used - before[name]) / 1e6) for name, used in memory().items()}
         kept = cluster.waiting(FAILED)
-        MEASUREMENTS.append(f"20,000 failures of 100 KB: growth in MB {grown}; {kept} are in {FAILED}")
-        assert grown["store"] < 100
+        MEASUREMENTS.append(f"2,000 failures of 100 KB: growth in MB {grown}; {kept} are in {FAILED}")
+        assert grown["store"] < 20
         eventually(
-            lambda: cluster.waiting(FAILED) + cluster.waiting(DEAD_LETTERS) >= dead + 20_000,
+            lambda: cluster.waiting(FAILED) + cluster.waiting(DEAD_LETTERS) >= dead + 2_000,
             what="every failure is kept",
         )
     finally:

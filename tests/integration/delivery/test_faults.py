@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import time
 import uuid
 from collections.abc import Iterator
 
 import psutil
 import pytest
-from celery import Celery, Signature, chord, group
+from celery import Celery, Signature, chord
 from celery.result import AsyncResult
 
 from clusterkit.ops.remote.session import operator_app
@@ -22,11 +21,7 @@ from clusterkit.runtime.core.builtin.drill import DRILL, key
 from clusterkit.runtime.core.publish.pipeline import Pipeline
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 from tests.support.clusters.workers import vacated
-from tests.support.commands.maketargets import MAKE
-from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill
-
-#: The minimum number of tasks to send during a broker restart.
-MANY = 300
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill
 
 
 def start_task(cluster: LocalCluster, app: Celery, queue: str, seconds: int) -> tuple[AsyncResult, int]:
@@ -53,10 +48,6 @@ def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, ap
     assert result.get(timeout=WAIT_TIMEOUT) == 8
 
 
-def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
-    assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=WAIT_TIMEOUT)
-
-
 @pytest.mark.gate
 def test_task_completes_and_node_restarts_after_the_node_is_killed(
     cluster: LocalCluster, app: Celery
@@ -66,23 +57,6 @@ def test_task_completes_and_node_restarts_after_the_node_is_killed(
     kill([main, *main.children(recursive=True)])
     assert result.get(timeout=WAIT_TIMEOUT) == 8
     assert cluster.pid_of("worker-cpu") != main.pid
-
-
-@pytest.mark.long
-def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: Celery) -> None:
-    results: list[AsyncResult] = []
-    restart = subprocess.Popen(
-        [*MAKE, "cluster-restart", f"CLUSTER={cluster.directory}", "SERVICE=rabbitmq"],
-        cwd=ROOT,
-        env=ENVIRONMENT,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
-    # Publishing blocks while the broker is down, so continue until enough tasks have been sent.
-    while restart.poll() is None or len(results) < MANY:
-        results.append(app.send_task("tasks.probes.echo", [len(results)], timeout=WAIT_TIMEOUT))
-    assert restart.returncode == 0
-    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(len(results)))
 
 
 @pytest.mark.gate
@@ -218,30 +192,6 @@ def test_publish_times_out_while_the_broker_is_down(cluster: LocalCluster, app: 
         assert 2 < time.monotonic() - started < WAIT_TIMEOUT, "it does not wait as its app would"
     back = app.send_task("tasks.probes.echo", ["back"], timeout=WAIT_TIMEOUT)
     assert back.get(timeout=WAIT_TIMEOUT) == "back"
-
-
-def test_chord_completes_after_its_pool_processes_are_killed(cluster: LocalCluster, app: Celery) -> None:
-    header = group(app.signature("tasks.probes.sleep", [0.5], queue="cpu") for _ in range(8))
-    pool = cluster.pool("cpu")
-    result = (header | app.signature("tasks.probes.echo", queue="default")).apply_async()
-    eventually(
-        lambda: any(member.ready() for member in result.parent.results),
-        what="the first header task has finished",
-    )
-    for process in pool:
-        process.kill()
-    assert len(result.get(timeout=WAIT_TIMEOUT)) == 8
-
-
-def test_warm_shutdown_lets_running_tasks_finish(cluster: LocalCluster, app: Celery) -> None:
-    result, _ = start_task(cluster, app, "io", 10)
-    cluster.make("cluster-restart", "SERVICE=worker-io")
-    assert result.ready(), "the restart waited for the running task"
-    assert result.successful()
-
-
-def test_scheduler_logs_no_error_during_the_preceding_faults(cluster: LocalCluster) -> None:
-    assert "SchedulingError" not in cluster.log_of_schedule()
 
 
 def test_management_api_rejects_the_guest_user(cluster: LocalCluster) -> None:

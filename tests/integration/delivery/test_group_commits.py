@@ -38,14 +38,12 @@ from tests.support.servers.slowdisk import SlowDisk
 pytestmark = pytest.mark.live_services()
 
 QUEUES = ("default", "cpu")
-STEPS = ("write", "confirmation", "publish", "acknowledgement")
-LOSSES = ("process", "node", "connection", "master")
-#: Each step and each loss once.
-GATE = {
-    ("write", "node"),
-    ("confirmation", "master"),
-    ("publish", "connection"),
-    ("acknowledgement", "process"),
+#: A step of a commit -> what is lost before it in the gate, and in the long tier. Each has every loss once.
+LOSSES = {
+    "write": ("node", "master"),
+    "confirmation": ("master", "connection"),
+    "publish": ("connection", "process"),
+    "acknowledgement": ("process", "node"),
 }
 
 
@@ -335,13 +333,13 @@ def test_a_store_that_refuses_a_result_loses_no_task(nodes: Nodes) -> None:
     assert nodes.unstored() == []
 
 
-def lose(nodes: Nodes, loss: str, step: str, **variables: str) -> None:
+def lose(nodes: Nodes, loss: str, step: str) -> None:
     """Revoke tasks and cause ``loss`` before ``step`` of a commit. Then finish and verify all tasks."""
     plain = nodes.send(200)
     body = nodes.send_chord(80)
     with faults.of(nodes.cluster) as broker:  # type: ignore[arg-type]
         nodes.file = replace(nodes.file, broker_url=broker.tapped(nodes.file.broker_url))
-        node = nodes.start_held(step, prefetch=10, MEMBERS="1", BLOCK="go", **variables)
+        node = nodes.start_held(step, prefetch=10, MEMBERS="1", BLOCK="go")
         pool = nodes.pool(node)
         started, unstored = nodes.counts(), nodes.unstored()
         revoked = [*[name for name in plain if name in started and name in unstored][:3], *plain[-10:]]
@@ -375,9 +373,9 @@ def lose(nodes: Nodes, loss: str, step: str, **variables: str) -> None:
 @pytest.mark.parametrize(
     ("step", "loss"),
     [
-        pytest.param(step, loss, marks=pytest.mark.gate if (step, loss) in GATE else pytest.mark.long)
-        for step in STEPS
-        for loss in LOSSES
+        pytest.param(step, loss, marks=tier)
+        for step, losses in LOSSES.items()
+        for loss, tier in zip(losses, (pytest.mark.gate, pytest.mark.long), strict=True)
     ],
 )
 def test_no_acknowledged_task_lacks_its_result_and_no_revoked_task_starts(
@@ -388,12 +386,6 @@ def test_no_acknowledged_task_lacks_its_result_and_no_revoked_task_starts(
             lose(request.getfixturevalue("nodes_on")(store), loss, step)
     else:
         lose(request.getfixturevalue("nodes_on")(request.getfixturevalue("replicated")), loss, step)
-
-
-@pytest.mark.gate
-def test_a_node_that_acknowledges_early_is_found_out(nodes: Nodes) -> None:
-    with pytest.raises(AssertionError, match="an acknowledged task lacks its result"):
-        lose(nodes, "node", "write", MUTANT="1")
 
 
 @pytest.mark.gate

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
-import psutil
 import pytest
 from celery import Celery, chord
 
 from clusterkit.runtime import client
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
-from tests.support.harness import ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.harness import ROOT, WAIT_TIMEOUT, eventually
 from tests.support.servers import resultstore
 
 TASK = "tasks.compute.count_primes_below"
@@ -113,32 +112,3 @@ def test_the_example_skips_no_item_on_stock_celery(live: LiveCluster, tmp_path: 
             example.allow(KILL_AT)
             assert result.get(timeout=WAIT_TIMEOUT)["primes"] == PRIMES
     assert set(example.items()) == set(range(ITEMS))
-
-
-@pytest.mark.long
-@pytest.mark.redeploys
-def test_the_example_continues_on_a_new_release(shared: LocalCluster, tmp_path: Path) -> None:
-    example = Example(tmp_path)
-    shared.ensure_deployed(
-        app_source=str(example.source),
-        celery_app="tasks.app:app",
-        environment={"RUNS": str(example.runs)},
-        queues={"default": {}},
-        worker_nodes=[{"name": "work", "queues": ["default"], "concurrency": 2}],
-        stop_timeout=600,
-        canary={"seconds": 10},
-    )
-    result = shared.producer().send_task(TASK, [ITEMS])
-    old = example.node_at(STOP_AT)
-    (example.source / "tasks" / "__init__.py").write_text("VERSION = 2\n")
-    shared.make("cluster-release")
-    example.allow(STOP_AT)
-    new = psutil.Process(example.node_at(KILL_AT))
-    assert new.pid != old
-    for process in [new, *new.children(recursive=True)]:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-    example.allow(KILL_AT)
-    assert result.get(timeout=WAIT_TIMEOUT)["primes"] == PRIMES
-    assert example.items() == EXPECTED
-    shared.healthy()

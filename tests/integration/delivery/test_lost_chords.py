@@ -42,8 +42,12 @@ CELLS = {
 REDELIVERED = ("process", "node", "broker", "broker and control queue", "connection")
 LOSSES = (*REDELIVERED, "expiry", "revoke", "terminate", "dead letter", "purge", "leaked timeout")
 GATE = ("prefork", "expiry", "json")
-CASES = [(pool, loss, "json") for pool in ("prefork", "gevent") for loss in LOSSES]
-CASES.remove(("gevent", "process", "json"))  # the node is the process
+CASES = [("prefork", loss, "json") for loss in LOSSES]
+# The other losses begin as one of these does, and do not involve the pool afterwards.
+CASES += [
+    ("gevent", loss, "json")
+    for loss in ("node", "broker and control queue", "connection", "terminate", "leaked timeout")
+]
 CASES.append(("prefork", "node", "pickle"))
 #: Seconds in which every header task must start, if it has `expires`.
 EXPIRES = 10

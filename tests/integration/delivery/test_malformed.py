@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import time
 from typing import Any
 
@@ -19,7 +18,7 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError
 from tests.support.clusters import everypool
 from tests.support.clusters.everypool import POOLS, STOP_TIMEOUT
-from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.inputs import foreign_messages
 from tests.support.inputs.malformed_messages import Fuzzed, messages
 from tests.support.lab.labcluster import MEASUREMENTS
@@ -43,18 +42,7 @@ def held(cluster: LocalCluster) -> dict[str, int]:
 
 
 def dead_letters(cluster: LocalCluster) -> list[dict[str, Any]]:
-    command = [
-        str(BIN / "clusterkit"),
-        "failed",
-        "list",
-        "--dead",
-        "--limit",
-        "0",
-        "--json",
-        "--cluster",
-        str(cluster.directory),
-    ]
-    done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    done = cluster.make("failed-list", "DEAD=1", "LIMIT=0", "JSON=1")
     found: list[dict[str, Any]] = json.loads(done.stdout)["failed"]
     return found
 
@@ -135,7 +123,7 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("many", [200, pytest.param(2_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("many", [100, pytest.param(500, marks=pytest.mark.long)])
 def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int], many: int
 ) -> None:

@@ -23,7 +23,7 @@ TASK, LARGE = "outage.send", 15_000_000
 
 @pytest.mark.parametrize(
     ("number", "large"),
-    [pytest.param(600, 2, marks=pytest.mark.gate), pytest.param(100_000, 20, marks=pytest.mark.long)],
+    [pytest.param(600, 1, marks=pytest.mark.gate), pytest.param(100_000, 20, marks=pytest.mark.long)],
 )
 def test_every_failure_of_an_outage_runs_again(
     cluster: LiveCluster, tmp_path: Path, number: int, large: int

@@ -77,8 +77,6 @@ def mark() -> str:
     return uuid.uuid4().hex
 
 
-
-
 def press(page: Page, button: str, confirmation: str = "") -> str:
     """Press ``button``, confirm, and return the message once the action has ended."""
     page.get_by_role("button", name=button, exact=True).first.click()

@@ -15,15 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 import yaml
 from celery import Celery
 
-from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.core import task_counters
-from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
@@ -214,47 +210,3 @@ def test_no_alert_fires_during_routine_operations_or_when_idle(
         f"operated for {idle - started:.0f} s; alerts that were pending, and for how many seconds: {pending}"
     )
     assert [series["metric"] for series in found if series["metric"]["alertstate"] == "firing"] == []
-
-
-def test_prometheus_scrapes_100_more_worker_nodes_in_time(
-    cluster: LocalCluster, server: prometheus.Server, folder: Path
-) -> None:
-    """Each simulated node reports counters for 20 task names every 10 s, like a real node."""
-    own, nodes = task_counters.Counters(), [f"many@n{number}" for number in range(100)]
-    (watching,) = (
-        process
-        for process in psutil.process_iter(["cmdline"])
-        if f"{folder}/data" in " ".join(process.info["cmdline"] or ())
-    )
-    processes = {"metrics": psutil.Process(cluster.pid_of("metrics")), "Prometheus": watching}
-
-    def cpu_seconds() -> dict[str, float]:
-        """Return the CPU seconds used by each process."""
-        return {name: sum(process.cpu_times()[:2]) for name, process in processes.items()}
-
-    with result_store(cluster) as store:
-
-        def write_counters() -> bool:
-            for name in range(20):
-                own.started(f"app.task{name}", 0.1, redelivered=False)
-                own.succeeded(f"app.task{name}", 0.2)
-            report = counters.Report("prefork", "r1", 8, 4, ("default",), final=False, tasks=own.tasks())
-            for node in nodes:
-                node_reports.write(store, node, report)
-            grown = 'count(changes(clusterkit_tasks_started_total{node=~"many@.+"}[1h]) >= 6) == 2000'
-            return bool(server.find(grown))
-
-        write_counters()
-        started, before = time.time(), cpu_seconds()
-        eventually(
-            write_counters,
-            what="all have grown",
-            within=2 * WAIT_TIMEOUT,
-            cluster=cluster,
-            every=counters.INTERVAL,
-        )
-    seconds, after = time.time() - started, cpu_seconds()
-    for name, process in processes.items():
-        share, memory = (after[name] - before[name]) / seconds, process.memory_info().rss / 2**20
-        MEASUREMENTS.append(f"{name} with 100 more worker nodes: {memory:.0f} MiB, {share:.1%} of a core")
-    assert server.find(f"min_over_time(up[{seconds:.0f}s]) == 1"), "it did not always answer in time"

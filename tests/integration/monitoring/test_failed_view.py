@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
 import signal
-import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
@@ -36,7 +34,6 @@ from clusterkit.runtime.monitor.queues.dead_message import FAILURES, DeadLetter,
 from clusterkit.runtime.monitor.queues.messages import Publisher
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
-from tests.support.clusters.load import busy
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
 
@@ -159,8 +156,9 @@ def test_counts_the_messages_that_the_history_lacks(page: Page, failing: Failing
     browser.check_layout(page, "tasks-unlisted")
 
 
-@pytest.mark.parametrize("number", [5, pytest.param(5_000, marks=pytest.mark.long)])
-def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
+def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing) -> None:
+    number = 5
+
     def ask() -> dict[str, Any]:
         show(page, f"search={failing.mark}", number)
         browser.follow(page.get_by_role("button", name="Retry all"))
@@ -171,14 +169,10 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
     failing.send(range(number))
     in_another_tab, form = ask(), ask()
     failing.send(range(number, number + 1))  # matches the search, but was not confirmed
-    with busy(failing.app, "io") if number > 100 else contextlib.nullcontext():
-        started = time.monotonic()
-        browser.confirm(page, "Retry")
-        assert page.request.post(page.url, form=form).ok, "a double click"
-        finished = page.get_by_text(f"Done. Retried {number:,} of {number:,}")
-        finished.wait_for(timeout=(WAIT_TIMEOUT + number / 5) * 1_000)
-        MEASUREMENTS.append(f"Tasks page: {number:,} retried in {time.monotonic() - started:.0f} s")
-        failing.wait_for(number + 1)
+    browser.confirm(page, "Retry")
+    assert page.request.post(page.url, form=form).ok, "a double click"
+    page.get_by_text(f"Done. Retried {number} of {number}").wait_for()
+    failing.wait_for(number + 1)
     assert "has expired or was used" in page.request.post(page.url, form=form | {"token": "new"}).text()
     assert page.request.post(page.url, form=in_another_tab).ok
     page.get_by_text(

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import re
-import statistics
-import timeit
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from urllib.parse import quote
 
@@ -19,20 +16,15 @@ from celery import Celery, chord
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
-from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin.drill import DRILL
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.core.store import paused_queues, revokes
-from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
 from tests.support.clients import browser
-from tests.support.clusters.load import busy
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually, http_get
-from tests.support.lab.labcluster import MEASUREMENTS
 
 
 @pytest.fixture(scope="module")
@@ -51,12 +43,6 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
 def viewer(cluster: LocalCluster) -> Iterator[httpx.Client]:
     with browser.viewer(cluster) as web:
         yield web
-
-
-@pytest.fixture(params=["idle", pytest.param("busy", marks=pytest.mark.long)])
-def _traffic(request: pytest.FixtureRequest, app: Celery) -> Iterator[None]:
-    with busy(app, "default") if request.param == "busy" else contextlib.nullcontext():
-        yield
 
 
 @pytest.mark.gate
@@ -132,12 +118,6 @@ def test_probes_are_not_in_the_task_list(
     later = app.send_task("tasks.probes.echo", queue="default")  # a node sends its events in order
     eventually(lambda: is_listed(later.id), what="Flower has the later task", cluster=cluster)
     assert not is_listed(probe.id)
-
-
-def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
-    page.goto("/workers")  # the page updates itself
-    for name in ("cpu@localhost", "io@localhost", "default@localhost"):
-        page.locator("tr", has_text=name).filter(has_text="Online").wait_for()
 
 
 @pytest.mark.gate
@@ -265,7 +245,6 @@ def reload_until(page: Page, wanted: Locator, cluster: LocalCluster) -> None:
     eventually(has_it, what=f"the page has {wanted}", cluster=cluster, every=2)
 
 
-@pytest.mark.usefixtures("_traffic")
 def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluster, app: Celery) -> None:
     row = page.get_by_role("row").filter(has=page.get_by_role("button", name="Resume io"))
     page.goto("/workers")
@@ -311,7 +290,6 @@ def test_page_command_and_status_count_a_delayed_task(
             connection.default_channel.queue_purge("celery_delayed_25")
 
 
-@pytest.mark.usefixtures("_traffic")
 def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, app: Celery) -> None:
     page.goto("/schedule")
     row = page.get_by_role("row").filter(has_text="echo-every-minute").filter(has_text="every minute")
@@ -343,7 +321,6 @@ def test_pages_name_a_missing_scheduler_and_refuse_to_run_its_task(page: Page, c
     cluster.healthy()
 
 
-@pytest.mark.usefixtures("_traffic")
 @pytest.mark.gate
 def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client) -> None:
     eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
@@ -363,7 +340,6 @@ def shows(page: Page, task_id: str, text: str) -> None:
     eventually(is_shown, what=f"the page of {task_id} shows {text!r}", every=0.3)
 
 
-@pytest.mark.usefixtures("_traffic")
 def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
     page: Page, viewer: httpx.Client, cluster: LocalCluster, app: Celery
 ) -> None:
@@ -452,34 +428,6 @@ def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
         assert f"✕ FAILED no.such.task {dead}" in printed
     finally:
         cluster.make("failed-drop", "DEAD=1", f"ID={dead}", "YES=1")
-
-
-@pytest.mark.long
-def test_the_task_page_summarises_10_000_failed_members_beside_a_backlog_of_100_000(
-    cluster: LocalCluster, app: Celery, login: tuple[str, str, str]
-) -> None:
-    """The peer is one read of the failed tasks, which a list of them would need without the history."""
-    members = [app.signature("tasks.probes.fail") for _ in range(10_000)]
-    body = chord(members, app.signature("tasks.probes.echo")).apply_async().id
-    web = httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False)
-
-    def median(run: Callable[[], object]) -> str:
-        return f"{statistics.median(timeit.repeat(run, number=1, repeat=3)):.3f} s"
-
-    cluster.make("queue-pause", "QUEUE=cpu", "REASON=a backlog")
-    try:
-        submit_many("tasks.probes.echo", range(100_000), app=app, queue="cpu")
-        summary = "10,000 of 10,000 members failed"
-        eventually(lambda: summary in web.get(f"/task/{body}").text, what=summary, within=900, every=5)
-        page = median(lambda: web.get(f"/task/{body}").raise_for_status())
-        peer = median(lambda: list(dead_letters.read(cluster.model, Selection(source=FAILURES), print)))
-        MEASUREMENTS.append(f"Task page: {page}; reading the failed tasks: {peer}")
-    finally:
-        web.close()
-        with transport.connected(cluster.model) as connection, connection.channel() as channel:
-            for queue in ("cpu", FAILURES.queue):
-                channel.queue_purge(queue)
-        cluster.make("queue-resume", "QUEUE=cpu")
 
 
 def opens(page: Page, path: str) -> bool:

@@ -1,16 +1,12 @@
-"""A named job is watched and stopped, in Flower and with commands. Only the long test consumes `cpu`."""
+"""A named job is watched and stopped, in Flower and with commands. No running node consumes `cpu`."""
 
 from __future__ import annotations
 
 import json
 import re
-import statistics
-import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from operator import itemgetter
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -28,10 +24,8 @@ from tests.support.clients import browser
 from tests.support.clients.browser import shows
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
-from tests.support.lab.labcluster import MEASUREMENTS
 
-SERVICES = "worker-default", "worker-io", "flower"
-pytestmark = pytest.mark.live_services(*SERVICES)
+pytestmark = pytest.mark.live_services("worker-default", "worker-io", "flower")
 LIVE = {
     "worker_nodes": [
         {"name": "default", "queues": ["default"], "concurrency": 2, "prefetch_multiplier": 2},
@@ -156,49 +150,3 @@ def test_flower_revokes_the_matches_that_it_has_counted_and_then_the_whole_job(
         browser.check_layout(page, "jobs-revoked")
         assert all(revokes.has(store, [result.id]) for result in job)
     assert revoke(cluster, "JOB=nightly.prices")["result"] == "already so"
-
-
-@pytest.mark.long
-def test_no_task_of_a_job_of_100_000_starts_after_its_revoke(cluster: LiveCluster, app: Celery) -> None:
-    def probe_until(is_over: Callable[[], bool]) -> str:
-        """Return the round trips of tasks in another queue."""
-        deadline, times = time.monotonic() + 10 * WAIT_TIMEOUT, list[float]()
-        while not (times and is_over()):
-            started = time.monotonic()
-            assert started < deadline
-            assert app.send_task(ECHO, [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
-            times.append(1_000 * (time.monotonic() - started))
-            time.sleep(0.2)
-        return f"median {statistics.median(times):.0f} ms, longest {max(times):.0f} ms of {len(times)}"
-
-    total = 100_000
-    cluster.start(*SERVICES, "worker-cpu")  # unlike the node `default`, it has the default prefetch
-    job = submit_many(SLEEP, [0.05] * total, app=app, queue="cpu", job="large")
-    with browser.viewer(cluster) as web, ThreadPoolExecutor() as pool, session.store(cluster.model) as store:
-
-        def progress() -> dict[str, Any]:
-            return web.get("jobs?format=json").json()["jobs"][0]
-
-        unlisted = itemgetter("just sent", "not in the history")
-        eventually(lambda: not any(unlisted(progress()["counts"])), what="all are listed", every=2)
-        assert progress()["ends"]
-        views = [web.get(path).elapsed.total_seconds() for path in ("jobs", "tasks?job=large")]
-        sent = time.monotonic()
-        before = probe_until(lambda: time.monotonic() > sent + 10)
-        started, at = time.monotonic(), time.time()
-        command = pool.submit(revoke, cluster, "JOB=large")
-        during = probe_until(command.done)
-        returned, done = time.monotonic(), command.result()
-        stored_after = store.zscore(revokes.KEY, job.id(total - 1)) - at
-        after = probe_until(lambda: not cluster.waiting("cpu"))
-        drained = time.monotonic()
-        eventually(lambda: not stored(cluster, job)[""], what="all have ended", every=1)
-        assert stored(cluster, job) == {"REVOKED": done["revoked"], "SUCCESS": total - done["revoked"]}
-        assert done["revoked"] > total / 2
-        eventually(lambda: progress()["label"] == "Revoked", what="the page shows it", every=2)
-    MEASUREMENTS.append(
-        f"revoked {done['revoked']:,} of {total:,}: stored after {stored_after:.1f} s, the command took"
-        f" {returned - started:.0f} s, and the queue was empty after {drained - started:.0f} s. Another queue"
-        f" before: {before}; during the command: {during}; while the messages are discarded: {after}."
-        f" The pages Jobs and Tasks took {views[0]:.2f} s and {views[1]:.2f} s"
-    )

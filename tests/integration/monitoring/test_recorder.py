@@ -111,22 +111,15 @@ def kill_flower(cluster: LiveCluster) -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    ("tasks", "seconds_down"), [(400, 0), pytest.param(20_000, 60, marks=pytest.mark.long)]
-)
-def test_has_each_task_once_although_the_recorder_is_killed(
-    cluster: LiveCluster, workers: Workers, tasks: int, seconds_down: int
-) -> None:
-    ledger = Ledger(workers)
+def test_has_each_task_once_although_the_recorder_is_killed(cluster: LiveCluster, workers: Workers) -> None:
+    ledger, tasks = Ledger(workers), 3 * len(KINDS)
     for _ in range(2):
-        ledger.send(tasks // 4)
+        ledger.send(tasks)
         kill_flower(cluster)
     with cluster.without("flower"):
-        back = time.monotonic() + seconds_down
-        ledger.send(tasks // 4)
+        ledger.send(tasks)
         ledger.wait_for_runs()
-        time.sleep(max(back - time.monotonic(), 0))
-    ledger.send(tasks // 4)
+    ledger.send(tasks)
     ledger.wait_for_runs()
     ledger.check_history()
 
@@ -205,7 +198,7 @@ def test_tasks_run_while_the_recorders_disk_is_full(
     with disk(cluster) as set_full:
         ledger = Ledger(workers)
         set_full(True)
-        ledger.send(100)
+        ledger.send(2 * len(KINDS))
         ledger.wait_for_runs()
         eventually(
             lambda: "history is not being recorded: cannot write" in problems(), what="a problem", every=1

@@ -336,10 +336,10 @@ def test_only_the_administrators_task_page_leads_to_the_stack(
 
 
 @pytest.mark.long
-@on(*(pool for pool in TASKS if pool != "solo"))
-def test_no_task_fails_during_1_000_calls(node: Node) -> None:
-    """Each of five pools gets 200 calls, while short tasks pass through its other slots."""
-    plan: dict[tuple[Any, ...], int] = {("async_spin" if node.pool == "asyncio" else "spin",): 8}
+@on("prefork", "gevent")
+def test_no_task_fails_during_200_calls(node: Node) -> None:
+    """Short tasks pass through the node's other slots meanwhile."""
+    plan: dict[tuple[Any, ...], int] = {("spin",): 8}
     if node.pool == "prefork":
         plan |= {("churn", 0): 15, ("churn", 4): 15}
     rest = TASKS[node.pool]

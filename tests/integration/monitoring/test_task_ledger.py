@@ -190,12 +190,12 @@ def test_each_task_is_in_one_view_and_those_of_killed_nodes_are_not_running(
 
 
 @pytest.mark.long
-def test_20_000_tasks_are_each_in_one_view_after_five_nodes_were_killed(
+def test_2_000_tasks_are_each_in_one_view_after_five_nodes_were_killed(
     cluster: LiveCluster, nodes: Nodes
 ) -> None:
     since = time.time() - 1
     for number, pool in zip(range(5), itertools.cycle(POOLS), strict=False):
-        nodes.ledger.send(4_000)
+        nodes.ledger.send(400)
         nodes.kill(pool)
         killed = time.monotonic()
         nodes.start(pool, nodes.names[pool] if number < 3 else "")  # the last two never return

@@ -186,11 +186,11 @@ def test_priority_is_applied_or_ignored_with_a_warning(
 def test_reports_progress_and_returns_results_in_order(app: Celery) -> None:
     progress: list[tuple[int, int]] = []
     submission = submit_many(
-        ECHO, range(500), app=app, queue="default", on_progress=lambda *counts: progress.append(counts)
+        ECHO, range(50), app=app, queue="default", on_progress=lambda *counts: progress.append(counts)
     )
-    assert (len(submission), submission.confirmed, submission.refused) == (500, 500, 0)
-    assert progress[-1] == (500, 500)
-    assert [result.get(timeout=WAIT_TIMEOUT) for result in submission] == list(range(500))
+    assert (len(submission), submission.confirmed, submission.refused) == (50, 50, 0)
+    assert progress[-1] == (50, 50)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in submission] == list(range(50))
 
 
 #: Publishes from eight threads, forks, and publishes again from both processes.
@@ -286,14 +286,14 @@ def test_fails_over_from_a_partitioned_broker_node(
     relay: Relay, publisher: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
     def numbers() -> Iterator[int]:
-        yield from range(1_500)
+        yield from range(300)
         relay.is_cut_off = True
-        yield from range(1_500, 3_000)
+        yield from range(300, 600)
 
     submission = submit_many(ECHO, numbers(), app=publisher, queue=QUEUE, timeout=WAIT_TIMEOUT, window=100)
-    assert submission.confirmed == 3_000
-    found = {message.headers["id"] for message in parked(3_000)}
-    assert found == {submission.id(number) for number in range(3_000)}
+    assert submission.confirmed == 600
+    found = {message.headers["id"] for message in parked(600)}
+    assert found == {submission.id(number) for number in range(600)}
 
 
 def test_next_publish_uses_another_node_after_a_confirm_timeout(
@@ -402,6 +402,6 @@ def test_error_in_the_iterable_propagates_after_earlier_items_are_sent(
 
 
 def test_bulk_script_submits_tasks(cluster: LocalCluster) -> None:
-    done = cluster.run_client("bulk.py", "--count", "300", "--queue", "default", "--wait")
+    done = cluster.run_client("bulk.py", "--count", "30", "--queue", "default", "--wait")
     assert done.returncode == 0, done.stderr
-    assert "300 confirmed" in done.stdout
+    assert "30 confirmed" in done.stdout

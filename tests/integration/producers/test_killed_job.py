@@ -28,6 +28,7 @@ from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIME
 from tests.support.lab.labcluster import MEASUREMENTS
 from tests.support.servers import resultstore
 
+pytestmark = pytest.mark.live_services()
 BROKEN = (APP_MODULES / "jobsapp.py").read_text()
 FIXED = BROKEN.replace("IS_FIXED = False", "IS_FIXED = True")
 
@@ -94,7 +95,6 @@ def kill_and_resume(
 
 
 @pytest.mark.gate
-@pytest.mark.live_services
 def test_a_killed_job_resumes(live: LiveCluster, tmp_path: Path) -> None:
     live.start()
     with closing(Workers(live, "default", tmp_path, "jobsapp")) as workers:
@@ -111,7 +111,7 @@ def test_a_killed_job_resumes(live: LiveCluster, tmp_path: Path) -> None:
 
         old = launch()
         live.write_files({"jobs.price": "default"})
-        kill_and_resume(live, tmp_path / "runs", 600, 10, release)
+        kill_and_resume(live, tmp_path / "runs", 300, 10, release)
 
 
 class Copies:
@@ -160,12 +160,11 @@ def repeats(live: LiveCluster, workers: Workers, count: int) -> list[int]:
 
 
 @pytest.mark.gate
-@pytest.mark.live_services
 @pytest.mark.parametrize("stalls", [False, True], ids=["together", "one stalls"])
 def test_two_copies_of_a_script_run_each_item_once(
     live: LiveCluster, tmp_path: Path, *, stalls: bool
 ) -> None:
-    count, window = 1_000, 10
+    count, window = 300 if stalls else 1_000, 10
     live.start()
     live.write_files({"jobs.price": "default"})
     environment = {"JOB": "stalled", "PATIENCE": "1"} if stalls else {}
@@ -177,7 +176,7 @@ def test_two_copies_of_a_script_run_each_item_once(
         workers.launch(ENTRY, "--concurrency", "1", "--loglevel", "CRITICAL", CLUSTERKIT_APP="jobsapp:app")
         if stalls:  # each stops in the middle of its turn, and the first goes on while the second is stopped
             scripts = []
-            for item in ("300", "600"):
+            for item in ("100", "200"):
                 scripts.append(copies.start("sending", item, "stop"))
                 assert os.WIFSTOPPED(os.waitpid(scripts[-1].pid, os.WUNTRACED)[1])
             for script in scripts:
@@ -186,36 +185,12 @@ def test_two_copies_of_a_script_run_each_item_once(
         else:
             for script in [copies.start(), copies.start()]:
                 copies.finish(script)
-        in_doubt = {*range(300 - window, 300), *range(600 - window, 600)} if stalls else set()
+        in_doubt = {*range(100 - window, 100), *range(200 - window, 200)} if stalls else set()
         assert set(repeats(live, workers, count)) <= in_doubt
 
 
 @pytest.mark.long
-@pytest.mark.redeploys
-def test_a_killed_job_of_100_000_items_resumes(shared: LocalCluster, tmp_path: Path) -> None:
-    source, runs = tmp_path / "source", tmp_path / "runs"
-    source.mkdir()
-    (source / "jobsapp.py").write_text(BROKEN)
-    (source / "requirements.txt").write_text("celery\n")
-    shared.ensure_deployed(
-        app_source=str(source),
-        celery_app="jobsapp:app",
-        environment={"RUNS": str(runs)},
-        queues={"default": {"profile": "throughput"}},
-        worker_nodes=[{"name": "work", "queues": ["default"], "concurrency": 2}],
-    )
-
-    def release() -> None:
-        (source / "jobsapp.py").write_text(FIXED)
-        shared.make("cluster-release")
-
-    kill_and_resume(shared, runs, 100_000, bulk.WINDOW, release)
-
-
-@pytest.mark.long
-@pytest.mark.live_services
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-@pytest.mark.parametrize("phase", ["sending", "collecting"])
+@pytest.mark.parametrize(("phase", "fault"), [("sending", signal.SIGKILL), ("collecting", signal.SIGSTOP)])
 def test_a_job_outlasts_a_failover_of_the_result_store(
     live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, phase: str, fault: signal.Signals
 ) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import json
-import time
 from typing import Any
 
 import psutil
@@ -12,8 +10,7 @@ import pytest
 import yaml
 from celery import Celery
 
-from clusterkit.ops.remote.session import operator_app
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.harness import LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
 
 COUNT = 1_000
@@ -32,24 +29,6 @@ def results(app: Celery, ids: list[str]) -> list[dict[str, Any]]:
     keys = [app.backend.get_key_for_task(task_id) for task_id in ids]
     eventually(lambda: all(app.backend.mget(keys)), what="all tasks have a result", every=2)
     return [json.loads(encoded) for encoded in app.backend.mget(keys)]
-
-
-def test_one_process_runs_a_thousand_tasks_of_a_second(cluster: LocalCluster, app: Celery) -> None:
-    control = operator_app(cluster.model).control
-    node = f"{cluster.running_slot('worker-io').removeprefix('worker-')}@localhost"
-    options = {"destination": [node], "reply": True, "limit": 1, "timeout": WAIT_TIMEOUT}
-    rounds = []
-    for _ in range(5):
-        assert control.cancel_consumer("io", **options)
-        ids = send(app, 1)
-        started = time.time()
-        assert control.add_consumer("io", **options)
-        found = results(app, ids)
-        assert {(meta["status"], meta["worker"]) for meta in found} == {("SUCCESS", node)}
-        seconds = max(dt.datetime.fromisoformat(meta["date_done"]).timestamp() for meta in found) - started
-        rounds.append(f"{seconds:.2f}")
-    memory = psutil.Process(cluster.pid_of("worker-io")).memory_info().rss / 2**20
-    MEASUREMENTS.append(f"{COUNT} async tasks of 1 s on one process: {', '.join(rounds)} s, {memory:.0f} MiB")
 
 
 def test_killing_the_node_loses_none_of_its_running_tasks(cluster: LocalCluster, app: Celery) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -12,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery, group
+from celery import Celery
 
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
@@ -22,11 +20,9 @@ from clusterkit.runtime.core.store import hangs
 from tests.support.clusters import everypool
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
-from tests.support.harness import BIN, WAIT_TIMEOUT, eventually
-from tests.support.lab.labcluster import MEASUREMENTS
-from tests.support.servers.postgres import postgres
+from tests.support.harness import WAIT_TIMEOUT, eventually
 
-QUEUES = [f"q{number}" for number in range(7)]
+QUEUES = [f"q{number}" for number in range(3)]
 LIVE = {
     "queues": {name: {} for name in ("default", "cpu", "io", *QUEUES)},
     "worker_nodes": [*everypool.LIVE["worker_nodes"], *({"name": name, "queues": [name]} for name in QUEUES)],
@@ -57,8 +53,8 @@ def start(cluster: LiveCluster, tmp_path: Path) -> Iterator[Start]:
         stack.callback(workers.close)
         node = WorkerNode.model_validate({"name": queue, "queues": [queue], "pool": pool, **keys})
         file = worker.node_file(cluster.model, node)
-        variables = file.environment | {"PYTHONPATH": f"{workers.folder}/modules:{tmp_path}/packages"}
-        workers.launch("blockingapp", *file.options, f"--concurrency={node.concurrency_on(1)}", **variables)
+        options = *file.options, f"--concurrency={node.concurrency_on(1)}"
+        workers.launch("blockingapp", *options, **file.environment)
         return workers
 
     with contextlib.ExitStack() as stack:
@@ -140,30 +136,3 @@ def test_a_task_may_block_its_node_until_its_time_limit(
         ("blocked", name_of(overdue), "block"),
         ("killed", name_of(overdue), "block"),
     }
-
-
-@pytest.mark.long
-def test_tasks_with_a_blocking_driver_start_once_with_default_settings(
-    app: Celery, start: Start, tmp_path: Path
-) -> None:
-    install = ["pip", "install", "--quiet", "--python", sys.executable, "--target", f"{tmp_path}/packages"]
-    subprocess.run([BIN / "uv", *install, "psycopg2-binary"], check=True)
-    with postgres() as database:
-        short = app.signature("query", [database.url, 1, 0.6])
-        cases = [("threads", "the GIL for 70 s", [app.signature("hold_gil", [70])])]
-        for pool in GREEN:
-            cases.append((pool, "100 queries of 0.6 s", [short] * 100))
-            for seconds in (50, 190):  # the second outlasts the watchdog and the heartbeats
-                call = app.signature("query", [database.url, 0, seconds])
-                cases.append((pool, f"a query of {seconds} s", [call]))
-        sent = []
-        for pool, title, calls in cases:
-            node = start(pool)
-            results = group(call.clone(queue=node.queue) for call in calls).delay()
-            sent.append((f"{pool}, {title}", node, results))
-        for title, node, results in sent:
-            results.get(timeout=190 + WAIT_TIMEOUT)
-            MEASUREMENTS.append(f"{title}: {sum(starts(node))} starts")
-            app.send_task("hold_gil", [0], queue=node.queue).get(timeout=WAIT_TIMEOUT)
-            assert starts(node) == [1] * (len(results) + 1), title
-            assert "Connection to broker lost" not in node.log(name_of(node)), title

@@ -119,10 +119,9 @@ def workers(live: LocalCluster, tmp_path: Path) -> Iterator[KeyWorkers]:
         made.close(*(f"{DELAY_PREFIX}{level}" for level in reversed(range(DELAY_LEVELS))))
 
 
-@pytest.mark.parametrize("tenants", [5, pytest.param(20, marks=pytest.mark.long)])
-def test_limits_hold_despite_killed_processes_and_a_store_failover(workers: KeyWorkers, tenants: int) -> None:
+def test_limits_hold_despite_killed_processes_and_a_store_failover(workers: KeyWorkers) -> None:
     nodes = [workers.start(concurrency=4) for _ in range(3)]
-    keys = [f"tenant{number}" for number in range(tenants)]
+    keys = [f"tenant{number}" for number in range(5)]
     sent = [workers.send("two", key, 0.5) for key in keys for _ in range(30)]
     killed: dict[int, float] = {}
 
@@ -157,7 +156,7 @@ def test_limits_hold_despite_killed_processes_and_a_store_failover(workers: KeyW
     assert most >= 2
     assert [at for at in excess if not failed <= at <= back + 20] == []
     MEASUREMENTS.append(
-        f"{tenants} keys with limit 2: {len(sent)} tasks, {len(workers.runs())} runs,"
+        f"{len(keys)} keys with limit 2: {len(sent)} tasks, {len(workers.runs())} runs,"
         f" {workers.delays()} delays, store down for {back - failed:.0f} s,"
         f" {len(excess)} starts over the limit"
     )

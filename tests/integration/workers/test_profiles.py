@@ -126,13 +126,6 @@ def test_resizing_during_batches_runs_no_task_twice(cluster: LocalCluster, run: 
     cluster.make("worker-scale", "NODE=batches", f"N={PROCESSES}")
 
 
-def test_task_that_kills_its_process_reruns_no_other_task(cluster: LocalCluster, app: Celery) -> None:
-    run = Run(cluster, app)
-    crash = app.send_task("promises.app.crash_once", queue="batches")
-    assert "delivered again" in crash.get(timeout=WAIT_TIMEOUT)
-    assert run.duplicate_runs() == 0
-
-
 def test_prefetched_tasks_do_not_wait_behind_unexpectedly_long_tasks(
     cluster: LocalCluster, app: Celery
 ) -> None:

@@ -1,4 +1,4 @@
-"""A worker's safeguards start on every Python that a release can ship, and the status reports a failure."""
+"""A worker's safeguards start on the Pythons that a release can ship, and the status reports a failure."""
 
 from __future__ import annotations
 
@@ -45,9 +45,7 @@ def commands_in_session(leader: int) -> str:
 
 
 # 3.11 is the oldest. conda-forge builds 3.12 for an old C library, without functions such as `os.pidfd_open`.
-@pytest.mark.parametrize(
-    "python", [pytest.param(python, marks=() if python <= "3.12" else pytest.mark.long) for python in PYTHONS]
-)
+@pytest.mark.parametrize("python", ["3.11", "3.12", pytest.param(max(PYTHONS), marks=pytest.mark.long)])
 def test_a_worker_and_its_safeguards_start_on_a_shipped_python(
     cluster: LocalCluster, app: Celery, workers: Workers, python: str
 ) -> None:

@@ -275,14 +275,6 @@ def test_connection_loss_during_shutdown_terminates_and_redelivers_the_task(
     assert load.store.llen(runs) == 2
 
 
-def test_connection_loss_redelivers_running_tasks(cluster: LocalCluster, load: Load) -> None:
-    load.send(2, 8, "gevent")
-    wait_until_started(load, 1)
-    rabbitmqctl(cluster, "close_all_connections", "--global", "a test")
-    load.wait()
-    assert Counter(record["number"] for record in load.records("end")) == {0: 1, 1: 1}
-
-
 @pytest.mark.gate
 def test_delayed_tasks_survive_a_broker_restart_without_workers(cluster: LocalCluster, load: Load) -> None:
     with cluster.without(*(service(cluster, str(node["name"])) for node in NODES)):

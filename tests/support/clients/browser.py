@@ -63,7 +63,7 @@ def wait_until_recording(page: Page, app: Celery) -> None:
 
 
 def load_until(page: Page, path: str, condition: Callable[[], object], what: str) -> None:
-    """Open ``path``, and update it until ``condition`` holds. The page's own update is cheaper than a reload."""
+    """Open ``path``, and update it until ``condition`` holds. An update is cheaper than a reload."""
 
     def holds_after_update() -> object:
         page.evaluate("async () => { await refresh(); }")
