@@ -194,7 +194,6 @@ def test_tasks_run_during_a_commit_and_their_results_share_flushes(nodes: Nodes)
     eventually(lambda: nodes.log(node).split().count("succeeded") == 1_000, what="each success is logged")
 
 
-@pytest.mark.gate
 def test_a_node_raises_its_prefetch_on_a_slow_disk_and_stores_results_in_groups(nodes: Nodes) -> None:
     disk = nodes.store.disk
     assert disk
@@ -292,7 +291,6 @@ def test_a_node_that_cannot_wait_for_its_results_returns_their_tasks(nodes: Node
     assert nodes.unstored() == []
 
 
-@pytest.mark.gate
 def test_a_result_that_is_late_at_the_hard_time_limit_is_dropped_and_its_task_runs_again(
     nodes: Nodes,
 ) -> None:

@@ -51,7 +51,7 @@ def worker(cluster: LiveCluster, pool: str, tmp_path: Path) -> Iterator[Tapped]:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=pytest.mark.long)])
 def test_a_failed_retry_stays_failed_when_the_first_attempt_ends_last(worker: Tapped) -> None:
     with worker.confirms:
         result = worker.app.send_task("retried")

@@ -168,6 +168,13 @@ def test_failures_are_grouped_by_cause_and_a_dropped_group_closes_until_it_is_re
     shows(page, f"{failed.replace('failed', 'dropped')}&page=99", "5 tasks.", "The list ends before page 99")
 
 
+def test_retries_all_matches(page: Page, app: Celery, mark: str) -> None:
+    for _ in range(3):
+        app.send_task(FAIL, [mark], queue="default")
+    shows(page, f"/tasks?state=failed&search={mark}", "Retry all 3")
+    assert press(page, "Retry all 3", "Retry").startswith("Done. Retried 3 of 3")
+
+
 def test_a_revoke_says_whether_it_was_done_needless_or_too_late(
     page: Page, app: Celery, store: Any, bob: httpx.Client, mark: str
 ) -> None:
@@ -202,6 +209,7 @@ def test_a_failed_task_that_is_revoked_is_not_offered_for_a_retry(
     assert audited(page, task_id) == [("ann", "refused")]
 
 
+@pytest.mark.long
 def test_a_task_that_never_started_has_no_run_time_and_an_expired_one_says_so(
     page: Page, app: Celery, store: Any
 ) -> None:
@@ -230,6 +238,7 @@ def test_a_terminate_waits_for_a_process_that_does_not_react(
     assert not psutil.pid_exists(pid)
 
 
+@pytest.mark.long
 def test_a_terminate_that_the_pool_cannot_carry_out_is_pending_and_partly_done(
     page: Page, app: Celery
 ) -> None:
@@ -239,6 +248,7 @@ def test_a_terminate_that_the_pool_cannot_carry_out_is_pending_and_partly_done(
     browser.check_layout(page, "actions-task-pending")
 
 
+@pytest.mark.long
 def test_a_retry_says_what_holds_for_its_chord(page: Page, app: Celery, mark: str) -> None:
     def confirmation(task_id: str) -> str:
         shows(page, f"/task/{task_id}", "FAILED", "Retry")
@@ -288,6 +298,7 @@ def test_a_second_pause_is_already_so_and_a_resume_ends_the_message(page: Page, 
     browser.check_layout(page, "actions-audit")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("store")
 def test_a_pause_that_a_frozen_node_has_not_confirmed_is_partly_done(
     page: Page, cluster: LiveCluster

@@ -113,7 +113,6 @@ def show(page: Page, query: str, number: int) -> None:
     browser.load_until(page, f"/tasks?state=failed&{query}", button.count, f"{number} matches")
 
 
-@pytest.mark.gate
 def test_goes_from_the_overview_to_a_burst_and_retries_all_of_it(page: Page, failing: Failing) -> None:
     """The worker is stopped during the retry, so the tasks wait instead of failing again."""
     number, cluster = 55, failing.cluster
@@ -181,7 +180,6 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
     assert failing.runs() == dict.fromkeys(range(number), 2) | {number: 1}
 
 
-@pytest.mark.gate
 def test_drops_a_selection_and_a_group(page: Page, failing: Failing) -> None:
     failing.send(range(4))
     other = failing.app.send_task("tasks.probes.fail", [failing.mark])

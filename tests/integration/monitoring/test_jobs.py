@@ -113,7 +113,6 @@ def test_one_command_stops_a_job_and_leaves_its_failures_to_be_retried(
     assert unrelated[:13] in cluster.make("failed-list").stdout
 
 
-@pytest.mark.gate
 def test_flower_revokes_the_matches_that_it_has_counted_and_then_the_whole_job(
     page: Page, cluster: LiveCluster, app: Celery
 ) -> None:

@@ -64,6 +64,7 @@ def test_a_filter_hides_no_failures_and_the_tile_agrees_with_its_list(tab: Page,
     tab.locator("#summary").get_by_text(f"{len(sent)} tasks").wait_for()
 
 
+@pytest.mark.long
 def test_the_totals_of_a_restarted_node_agree_with_their_lists(
     tab: Page, app: Celery, cluster: LiveCluster
 ) -> None:
@@ -151,6 +152,7 @@ def test_names_the_task_that_blocks_a_queue_and_counts_no_probes(
     browser.check_layout(tab, "queues-stuck")
 
 
+@pytest.mark.long
 def test_a_frozen_node_is_never_online_and_its_outage_is_listed(
     tab: Page, app: Celery, cluster: LiveCluster
 ) -> None:

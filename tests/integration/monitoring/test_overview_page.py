@@ -87,6 +87,7 @@ def test_names_the_release_before_a_burst_of_failures_and_leads_to_its_tasks(pag
     assert rows.count() == rows.filter(has_text="tasks.probes.fail").count() == in_bar
 
 
+@pytest.mark.long
 def test_finds_the_task_that_slows_a_queue(page: Page, app: Celery) -> None:
     """One run of 26 s has the longer mean, and 192 runs of 3.7 s the larger sum. The times are scaled."""
     app.send_task("tasks.probes.allocate", [1, 26 / 50], queue="default")

@@ -124,7 +124,6 @@ def test_has_each_task_once_although_the_recorder_is_killed(cluster: LiveCluster
     ledger.check_history()
 
 
-@pytest.mark.gate
 def test_the_status_the_doctor_and_the_overview_give_a_shortened_period(cluster: LiveCluster) -> None:
     flower: Any = SimpleNamespace(host="localhost", name="flower", state="running")
     path = cluster.home / "flower" / "state" / schema.FILE

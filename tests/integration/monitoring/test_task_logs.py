@@ -170,7 +170,7 @@ def test_a_masked_value_is_in_no_event_no_page_and_not_in_the_history(
 CUTS = ((1_000, 0), (1_024, 0), (2_000, 0), (8_192, 0), (0, 4_096), (0, 8_192))
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=pytest.mark.long)])
 def test_no_part_of_a_planted_secret_is_shown_and_a_search_finds_other_values(
     app: Celery, cluster: LiveCluster, workers: Workers, web: httpx.Client, pool: str
 ) -> None:
@@ -231,6 +231,7 @@ def test_an_error_that_quotes_200_000_tokens_ends_one_run_and_no_node(
     assert not planted.leaks({"page": web.get(f"task/{task_id}").text, "data": json.dumps(task)})
 
 
+@pytest.mark.long
 def test_two_clicks_lead_from_the_overview_to_a_failures_log_lines(
     app: Celery, cluster: LiveCluster, workers: Workers, web: httpx.Client
 ) -> None:

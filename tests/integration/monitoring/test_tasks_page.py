@@ -182,7 +182,6 @@ def second_monitor(cluster: LiveCluster, folder: Path) -> Iterator[int]:
         connection.default_channel.queue_delete((folder / schema.FILE).with_suffix(".queue").read_text())
 
 
-@pytest.mark.gate
 def test_the_commands_combine_the_histories_of_all_monitors(
     page: Page, cluster: LiveCluster, app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

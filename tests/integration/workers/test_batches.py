@@ -333,7 +333,7 @@ def observe(
     ("pool", "impossible"),
     [
         pytest.param("prefork", (), marks=pytest.mark.gate, id="prefork"),
-        pytest.param("gevent", ("die",), marks=pytest.mark.gate, id="gevent"),
+        pytest.param("gevent", ("die",), id="gevent"),
         pytest.param("eventlet", ("die", "overrun"), id="eventlet"),
     ],
 )

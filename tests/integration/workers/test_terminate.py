@@ -76,7 +76,7 @@ def test_a_process_that_survives_terminate_is_killed_before_its_task_is_revoked(
     assert "WorkerLostError" not in node.log(node.name)
 
 
-@pytest.mark.parametrize("pool", ["gevent", "eventlet", "asyncio"])
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.long), "asyncio"])
 def test_a_task_that_cannot_be_stopped_is_running_until_it_ends(node: Node, pool: str) -> None:
     (result,) = node.start(pool, "cleans up", task="resist_async" if pool == "asyncio" else "resist")
     node.terminate(result)

@@ -227,7 +227,7 @@ def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -
 @pytest.mark.gate
 @pytest.mark.parametrize(
     "pool",
-    ["prefork", "threads", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "solo"))],
+    ["prefork", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("threads", "gevent", "solo"))],
 )
 def test_a_busy_replica_whose_passwords_are_revoked_says_so_and_obeys_sigterm(
     cluster: LiveCluster, replicas: Replicas, app: Celery, pool: str
