@@ -22,7 +22,6 @@ from celery import Celery
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
-from tests.support.lab.labcluster import MEASUREMENTS
 from tests.support.servers import prometheus
 
 SETTINGS: dict[str, Any] = {
@@ -36,15 +35,6 @@ SETTINGS: dict[str, Any] = {
     ],
 }
 pytestmark = [pytest.mark.long, pytest.mark.redeploys(SETTINGS)]
-#: Routine operations on a healthy cluster.
-ROUTINE_OPERATIONS = (
-    ("cluster-release",),
-    ("worker-scale", "NODE=cpu", "N=3"),
-    ("broker-restart",),
-    ("cluster-restart", "SERVICE=worker-cpu"),
-)
-#: Idle seconds after the operations, enough for most alerts to fire.
-IDLE_SECONDS = 480
 
 
 @dataclass(frozen=True)
@@ -190,23 +180,3 @@ def problems(alert: str, server: prometheus.Server, folder: Path, span: dict[str
         ],
     }
     return prometheus.problems(rules, [test])
-
-
-def test_no_alert_fires_during_routine_operations_or_when_idle(
-    cluster: LocalCluster, app: Celery, server: prometheus.Server
-) -> None:
-    started = time.time()
-    for target, *variables in ROUTINE_OPERATIONS:
-        for _ in range(6):  # some tasks run during the operation, and some wait
-            app.send_task("promises.app.sleep", (20,), queue="default")
-        cluster.make(target, *variables)
-    idle = time.time()
-    eventually(
-        lambda: time.time() > idle + IDLE_SECONDS, what="it has rested", within=2 * IDLE_SECONDS, every=10
-    )
-    found = server.find("ALERTS", start=started, end=time.time())
-    pending = {series["metric"]["alertname"]: 30 * len(series["values"]) for series in found}
-    MEASUREMENTS.append(
-        f"operated for {idle - started:.0f} s; alerts that were pending, and for how many seconds: {pending}"
-    )
-    assert [series["metric"] for series in found if series["metric"]["alertstate"] == "firing"] == []

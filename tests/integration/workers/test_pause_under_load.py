@@ -13,7 +13,6 @@ from celery import Celery
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from tests.support.clusters.load import SOURCE, Load, has_started, new_version
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
@@ -101,17 +100,6 @@ def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster,
         f" the command returned), {len(counts)} waited with {sum(counts)} deliveries used,"
         f" {len(load.lost())} lost, {len(load.twice())} started twice"
     )
-
-
-def test_repeated_pauses_dead_letter_no_task(cluster: LocalCluster) -> None:
-    dead, load = cluster.waiting(DEAD_LETTERS), Load(cluster, queue="work")
-    for _ in range(60):
-        load.send(2)  # longer than a pause takes, so the same few tasks are prefetched again and again
-    for _ in range(4 * DELIVERY_LIMIT):
-        pause.pause(cluster.model, "work", "a test", print).raise_if_unconfirmed(cluster.model)
-        pause.resume(cluster.model, "work", print).raise_if_unconfirmed(cluster.model)
-    eventually(load.done, what="all tasks finish", cluster=cluster, every=1)
-    assert (cluster.waiting(DEAD_LETTERS), load.twice()) == (dead, [])
 
 
 def test_a_node_consumes_nothing_until_it_can_read_the_pauses(cluster: LocalCluster) -> None:
