@@ -351,8 +351,10 @@ def lose(nodes: Nodes, loss: str, step: str) -> None:
             nodes.kill(node)
             node = nodes.start()
         elif loss == "connection":
+            # A main process that is publishing when it is cut off retries that before it reads again.
+            noticed = re.compile(r"Connection to broker lost|MainProcess\] cannot connect to the broker")
             with broker.tap.outage():
-                eventually(lambda: "Connection to broker lost" in nodes.log(node), what="the node noticed")
+                eventually(lambda: noticed.search(nodes.log(node)), what="the node noticed")
             eventually(lambda: nodes.log(node).count("Connected to") > 1, what="the node has reconnected")
         else:
             nodes.store.processes[nodes.store.master()].kill()
