@@ -26,7 +26,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.core.store import node_reports
-from clusterkit.runtime.monitor.catalogue.load import Backlogs
+from clusterkit.runtime.monitor.queues import statistics
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, kill
@@ -60,10 +60,10 @@ class Run:
 
     def _record(self) -> None:
         broker = session.monitor(self.cluster.model)
-        backlogs = Backlogs.read(broker.get, broker.vhost)
-        assert backlogs
         waiting = {
-            name: asdict(each) for name, each in backlogs.by_queue.items() if name in {"default", "io"}
+            name: {"consumers": queue.consumers} | asdict(queue.samples)
+            for name, queue in statistics.with_samples(broker.queues(), broker.get, broker.vhost).items()
+            if name in {"default", "io"} and queue.samples.waiting
         }
         with session.store(self.cluster.model) as store:
             reports = {

@@ -170,9 +170,7 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     endpoint = Servers(cluster, secrets.of(cluster)).api("flower")
     down = endpoint.url.replace(str(site.broker.api_port), "1")
     metrics = exporter.Broker(f"{down};{endpoint.url}", vhost, 30, endpoint.ca_file)
-    eventually(
-        lambda: [node["running"] for node in metrics.nodes()] == [True], what="the metrics have a node"
-    )
+    eventually(lambda: [node.running for node in metrics.nodes()] == [True], what="the metrics have a node")
     assert [node.running for node in session.monitor(cluster).nodes()] == [True]
     assert session.monitor(cluster).alarms() == ()
     assert "foreign-permissions" not in diagnosis(cluster)

@@ -13,18 +13,19 @@ from typing import Any
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.monitor.catalogue import Facts
 from clusterkit.runtime.monitor.catalogue.observations import Queues, Reports, StoreInfo
+from clusterkit.runtime.monitor.queues.statistics import Samples
 
 FOLDER = Path(__file__).parents[2] / "unit/runtime/monitor/catalogue/recorded"
 _PACKAGE = "clusterkit.runtime."
 
 
 def _shortened(fact: object) -> object:
-    """Drop the bulk that no entry reads: empty delay queues, the tasks' counters and most of `INFO`."""
+    """Drop the bulk that no replay needs: samples, empty delay queues, tasks' counters and most of `INFO`."""
     match fact:
         case Queues(queues):
             return Queues(
                 {
-                    name: queue
+                    name: dataclasses.replace(queue, samples=Samples())
                     for name, queue in queues.items()
                     if queue.messages or not name.startswith(DELAY_PREFIX)
                 }

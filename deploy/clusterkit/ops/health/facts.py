@@ -34,8 +34,8 @@ from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import forecast, observe, timetable
-from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
+from clusterkit.runtime.monitor.queues import statistics
 lazy from clusterkit.ops.health.certificates import Certificates
 lazy from clusterkit.ops.health.preflight.report import Check
 lazy from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
@@ -98,15 +98,12 @@ class ClusterState:
     erlang: str = ""
     """The Erlang version of the same broker node. Queried only for the doctor."""
     queues: dict[str, Queue] = field(default_factory=dict)
-    backlogs: Backlogs | None = None
     declared: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's exchanges, bindings and policies, in the format of its definitions."""
     members_down: dict[str, list[str]] = field(default_factory=dict)
     """Running broker node -> the quorum queues whose member on it is down."""
-    blocked: dict[str, int] = field(default_factory=dict)
-    """Queue -> the number of dead letters or delayed tasks that cannot leave it."""
     unchecked: ClusterUnreachableError | None = None
-    """Why ``members_down`` and ``blocked`` are unknown, although the broker listed its queues."""
+    """Why ``members_down`` is unknown, although the broker listed its queues."""
     broker_checks: tuple[Check, ...] = ()
     store_checks: tuple[Check, ...] = ()
     """Those of the preflight's checks whose result can change while the cluster runs."""
@@ -300,7 +297,7 @@ def collect(  # noqa: PLR0913 - one client for each component
         brokers=members or (),
         workers=replies or Replies(),
         certificates=served.result() if served else None,
-        **(contents | _recheck(broker, contents["queues"]) if contents else {}),
+        **(contents | _query_replicas(broker) if contents else {}),
         **in_store,
     )
 
@@ -321,8 +318,8 @@ def _alarmed(brokers: tuple[Node, ...]) -> bool:
 
 def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doctor: bool) -> Response:
     brokers.result()  # selects the broker node that further requests go to
-    found: Response = {"version": broker.version(), "queues": broker.queues()}
-    found["backlogs"] = Backlogs.read(broker.listing, broker.vhost)
+    found: Response = {"version": broker.version()}
+    found["queues"] = statistics.with_samples(broker.queues(), broker.listing, broker.vhost)
     found["broker_checks"] = broker_checks.check(cluster, broker, found["queues"]).checks
     if doctor:
         found["erlang"] = broker.get("overview").get("erlang_version", "")
@@ -335,10 +332,10 @@ def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doc
     return found | {"declared": broker.declared()}
 
 
-def _recheck(broker: Broker, queues: dict[str, Queue]) -> Response:
-    """Query the faults that count only if they last for 6 s, which is longer than the deadline."""
+def _query_replicas(broker: Broker) -> Response:
+    """Query the stopped replicas. This can take 6 s, so it must run outside the deadline."""
     try:
-        return {"blocked": broker.held(queues.values()), "members_down": members_down(broker)}
+        return {"members_down": members_down(broker)}
     except ClusterUnreachableError as error:
         return {"unchecked": error}
 

@@ -22,7 +22,6 @@ from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical, pool_of
-from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor import catalogue
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, Severity
@@ -45,6 +44,7 @@ from clusterkit.runtime.monitor.catalogue.service_checks import FailedChecks
 from clusterkit.runtime.monitor.catalogue.store_capacity import ServerSetting, ServerSettings
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
 from clusterkit.runtime.monitor.catalogue.workers import Exports
+from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.remedies import Manual, Run
 lazy from clusterkit.ops.health.certificates import Certificates
 lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
@@ -156,12 +156,12 @@ def observations(facts: ClusterState) -> Facts:
 
 
 def _of_queues(facts: ClusterState) -> Iterator[object]:
-    own = {
-        name for name, queue in facts.queues.items() if queue_problems.belongs_to_app(facts.cluster, queue)
-    }
-    yield from (Queues(facts.queues), facts.backlogs)
+    ours = (
+        queue for queue in facts.queues.values() if not queue_problems.belongs_to_app(facts.cluster, queue)
+    )
+    yield Queues(facts.queues)
     yield MembersDown(facts.members_down, str(facts.unchecked or ""))
-    yield HeldMessages({name: held for name, held in facts.blocked.items() if name not in own})
+    yield HeldMessages(health.not_forwarded(ours))
     if facts.declared:
         yield queue_problems.compare(facts)
 
@@ -196,8 +196,6 @@ def judge(facts: ClusterState) -> Status:
     cluster, hosts, paused, observed = facts.cluster, facts.hosts, facts.paused, observations(facts)
     workers, findings = observed.get(Workers) or Workers(()), catalogue.diagnose(observed)
     consumed = workers.consumed
-    delay_queues = [queue for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX)]
-    delays_known = "queues" not in facts.unknown and all(queue.counted for queue in delay_queues)
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
@@ -222,7 +220,7 @@ def judge(facts: ClusterState) -> Status:
         backup.since if backup else "",
         facts.store_master,
         tuple(paused.values()),
-        sum(queue.messages for queue in delay_queues) if delays_known else None,
+        None if "queues" in facts.unknown else health.delayed_tasks(facts.queues),
         pinned[0] if (pinned := observed[Deployments].pinned) else None,
     )
 

@@ -30,6 +30,8 @@ from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.core.config.celery_settings import SOCKET_SETTINGS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import rabbitmq_api
+from clusterkit.runtime.monitor.queues import statistics
+lazy from clusterkit.runtime.monitor.queues.statistics import Queue
 
 #: Queues without tasks: control commands, their replies, events, broadcasts, and the rpc backend's results.
 _NOT_TASKS: Final = re.compile(r".*\.pidbox|celeryev\..*|(bcast\.)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -349,10 +351,9 @@ class RabbitSource:
         login = (url.username or "guest", url.password or "guest")
         self._api: Any = rabbitmq_api.HttpApi(address, *login, ca, timeout=TIMEOUT)
 
-    def _listed(self) -> list[dict[str, Any]]:
-        path = f"queues/{quote(self._url.path, safe='')}?columns=name,type,exclusive,messages_unacknowledged"
+    def _listed(self) -> list[Queue]:
         try:
-            found = self._api.request("GET", path) if self._api else []
+            queues = statistics.read(partial(self._api.request, "GET"), self._url.path) if self._api else {}
         except rabbitmq_api.ERRORS as error:
             if not self._required:
                 raise BadInputError(
@@ -361,11 +362,9 @@ class RabbitSource:
                     next_step="append ?management_url=http://HOST:PORT to the URL and give the user the tag"
                     " `management`, or name each queue of `rabbitmqctl list_queues` with --queue",
                 ) from None
-            self._api, found = None, []
+            self._api, queues = None, {}
         return [
-            message
-            for message in found
-            if not (message.get("exclusive") or _NOT_TASKS.fullmatch(message["name"]))
+            queue for queue in queues.values() if not (queue.exclusive or _NOT_TASKS.fullmatch(queue.name))
         ]
 
     def mistakes(self) -> list[str]:
@@ -375,9 +374,9 @@ class RabbitSource:
     def queues(self, *, everywhere: bool = False) -> dict[str, int]:  # noqa: ARG002 - as in `Source`
         """See `Source`."""
         listed, self._declared = self._listed(), []
-        self._classic = {queue["name"] for queue in listed if queue.get("type") == "classic"}
-        self._unacknowledged = sum(queue.get("messages_unacknowledged") or 0 for queue in listed)
-        for name in sorted({queue["name"] for queue in listed} | self._required):
+        self._classic = {queue.name for queue in listed if queue.type == "classic"}
+        self._unacknowledged = sum(queue.unacknowledged for queue in listed)
+        for name in sorted({queue.name for queue in listed} | self._required):
             try:
                 self._declared.append(self._probe.queue_declare(name, passive=True))
             except amqp.NotFound:

@@ -9,14 +9,14 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Literal
 from urllib.parse import quote
-lazy from collections.abc import Iterable, Iterator, Sequence
+lazy from collections.abc import Iterator, Sequence
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor import quorum_members
 from clusterkit.runtime.monitor.catalogue.brokers import ALARM_ADVICE
-from clusterkit.runtime.monitor.queues import forwarding
+from clusterkit.runtime.monitor.queues import statistics
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
@@ -97,8 +97,7 @@ class Broker:
 
     def queues(self) -> dict[str, Queue]:
         """Return every queue of the virtual host by name."""
-        items = self.get(f"{self.scoped('queues')}?disable_stats=false&enable_queue_totals=true")
-        return {item["name"]: Queue.from_api(item) for item in items}
+        return statistics.read(self.get, self.vhost)
 
     def nodes(self) -> tuple[Node, ...]:
         """Return all broker nodes, preferably as reported by a node that sees a majority of them running.
@@ -130,8 +129,7 @@ class Broker:
     def _listed_nodes(self) -> list[dict[str, Any]]:
         if self._access != "policymaker":
             return list(self.get("nodes"))
-        queues = self.items(self.scoped("queues"), "name", "members", "online")
-        return quorum_members.nodes_of(queues, self._query)
+        return quorum_members.nodes_of(statistics.memberships(self.queues().values()), self._query)
 
     def alarms(self) -> tuple[str, ...]:
         """Return a message for each memory or disk alarm, with the node, the cause and the fix."""
@@ -140,13 +138,8 @@ class Broker:
     def members_down(self) -> dict[str, list[str]]:
         """Map each running broker node to the quorum queues that have a stopped replica on that node."""
         running = [node["name"] for node in self._listed_nodes() if node.get("running")]
-        return quorum_members.members_down(
-            self.items(self.scoped("queues"), "name", "members", "online"), running, self._query, self.vhost
-        )
-
-    def held(self, queues: Iterable[Queue]) -> dict[str, int]:
-        """Return how many dead letters or delayed tasks cannot leave each of ``queues``."""
-        return forwarding.stopped(queues, self._query, self.vhost)
+        queues = statistics.memberships(self.queues().values())
+        return quorum_members.members_down(queues, running, self._query, self.vhost)
 
     def log_length(self, queue: str) -> int | None:
         """Return the entries in a quorum queue's log since its last snapshot, or None if that is unknown."""

@@ -21,7 +21,7 @@ from http import HTTPStatus
 from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
@@ -33,6 +33,8 @@ from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import quorum_members
 from clusterkit.runtime.monitor.metrics import Metrics
+from clusterkit.runtime.monitor.queues import statistics
+from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
 
 if TYPE_CHECKING:
@@ -50,7 +52,7 @@ class Broker:
     """Reads RabbitMQ's HTTP API. `url` includes user and password, ends in `/api/`, and may be a `;` list."""
 
     def __init__(self, url: str, vhost: str, timeout: float = _TIMEOUT, ca_file: str = "") -> None:
-        self.vhost, self.queues_path = vhost, f"queues/{quote(vhost, safe='')}"
+        self.vhost = vhost
         ca = Path(ca_file).read_text(encoding="ascii") if ca_file else ""
         self._apis = []
         for parts in map(urlsplit, url.split(";")):
@@ -60,22 +62,24 @@ class Broker:
             self._apis.append(HttpApi(address, login[0], login[1], ca, timeout=timeout))
         self._api, self._may_list_nodes = self._apis[0], True
 
-    def queues(self) -> list[dict[str, Any]]:
+    def queues(self) -> dict[str, Queue]:
         """Return the virtual host's queues. Raise one of `rabbitmq_api.ERRORS` if the request fails."""
-        return self._list(self.queues_path)
+        return statistics.read(self._list, self.vhost)
 
-    def nodes(self) -> list[dict[str, Any]]:
+    def nodes(self) -> tuple[Node, ...]:
         """Return the broker nodes with their alarms and, if the login may see them, disk and memory use."""
-        columns = "name,running,partitions,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit"
+        columns = (
+            "name,running,partitions,mem_alarm,disk_free_alarm,disk_free,disk_free_limit,mem_used,mem_limit"
+        )
         try:
             if self._may_list_nodes:
-                return self._list(f"nodes?columns={columns}")
+                return tuple(map(Node.from_api, self._list(f"nodes?columns={columns}")))
         except urllib.error.HTTPError as error:
             if error.code != HTTPStatus.UNAUTHORIZED:
                 raise
-        found = quorum_members.nodes_of(self.queues(), self.query)
+        nodes = quorum_members.nodes_of(statistics.memberships(self.queues().values()), self.query)
         self._may_list_nodes = False  # the password is right, and the broker would log each refusal
-        return found
+        return tuple(map(Node.from_api, nodes))
 
     def _list(self, path: str) -> list[dict[str, Any]]:
         for _ in self._apis[1:]:

@@ -11,7 +11,7 @@ import logging
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
@@ -20,24 +20,25 @@ from clusterkit.runtime.contract.failure_record import FAILED, capacity
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
 from clusterkit.runtime.core.store import chord_state, node_reports, paused_queues
-from clusterkit.runtime.monitor import forecast, observe, quorum_members, sentinels, timetable
+from clusterkit.runtime.monitor import forecast, observe, sentinels, timetable
+from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
-from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
+from clusterkit.runtime.monitor.catalogue.observations import Brokers, Paused, Queues, Reports
 from clusterkit.runtime.monitor.catalogue.queues import queue_stalled
 from clusterkit.runtime.monitor.catalogue.service_checks import replicas_missing
 from clusterkit.runtime.monitor.catalogue.workers import consumption
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.monitor.queues.dead_message import readable
-from clusterkit.runtime.monitor.queues.statistics import Queue
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
     import redis
 
     from clusterkit.runtime.contract.counters import Histogram, Report
     from clusterkit.runtime.monitor.catalogue.observations import Expected
     from clusterkit.runtime.monitor.observe import Broker
+    from clusterkit.runtime.monitor.queues.statistics import Queue
 
 logger = logging.getLogger(__name__)
 
@@ -246,7 +247,14 @@ METRICS: Final[dict[str, Metric]] = {
 }
 
 
-#: Node field in RabbitMQ's HTTP API -> metric name.
+#: Field of `Queue` -> metric name.
+_OF_QUEUE: Final = {
+    "ready": "clusterkit_queue_messages_ready",
+    "unacknowledged": "clusterkit_queue_messages_unacknowledged",
+    "acknowledged": "clusterkit_queue_messages_acknowledged_total",
+    "consumers": "clusterkit_queue_consumers",
+}
+#: Key of `Node.usage` -> metric name.
 _OF_BROKER: Final = {
     "disk_free": "clusterkit_broker_disk_free_bytes",
     "mem_used": "clusterkit_broker_memory_bytes",
@@ -263,14 +271,6 @@ class Certificates(Protocol):
 
     expiries: dict[tuple[str, str], float]
     """Unix times, by host and server."""
-
-
-class _Once:
-    """A `Broker` that repeats no successful request, for the metrics and the problems of one scrape."""
-
-    def __init__(self, broker: Broker) -> None:
-        self.vhost = broker.vhost
-        self.queues, self.nodes, self.query = cache(broker.queues), cache(broker.nodes), cache(broker.query)
 
 
 class Metrics:
@@ -300,8 +300,8 @@ class Metrics:
     def values(self) -> Iterator[Value]:
         """Yield the samples from the result store and the broker, and whether each of the two answered."""
         queues: dict[str, Queue] = {}
-        broker = cast("Broker", _Once(self._broker))
-        for source, values in (("broker", partial(self._of_broker, broker)), ("results", self.of_store)):
+        read_broker = cache(partial(observe.of_broker, self._broker))  # the problems reuse the replies
+        for source, values in (("broker", partial(self._of_broker, read_broker)), ("results", self.of_store)):
             try:
                 samples, up = list(values(queues)), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
@@ -311,7 +311,9 @@ class Metrics:
             yield from samples
         names = [name for name in self._names if name != DEAD_LETTERS]
         try:
-            facts = Facts(*observe.of_cluster(broker, self._store, names), sentinels.observe(self._store))
+            facts = Facts(
+                *observe.of_cluster(read_broker, self._store, names), sentinels.observe(self._store)
+            )
             findings = flatten(diagnose(facts))
         except Exception as error:  # noqa: BLE001 - the other metrics are still exported
             logger.warning("cannot evaluate the problems: %r", error)
@@ -364,40 +366,31 @@ class Metrics:
             if name in queues:
                 yield "clusterkit_queue_stalled", (name,), (int(name in stalled),)
 
-    def _of_broker(self, broker: Broker, found: dict[str, Queue]) -> Iterator[Value]:
-        """Yield the samples from the broker, and add its task queues to ``found``."""
-        nodes, queues = broker.nodes(), broker.queues()
-        running = [node["name"] for node in nodes if node.get("running")]
-        down = quorum_members.members_down(queues, running, broker.query, broker.vhost)
-        missing = health.missing_replicas(map(Queue.from_api, queues), self._names, running)
+    def _of_broker(self, read: Callable[[], Iterable[object]], queues: dict[str, Queue]) -> Iterator[Value]:
+        """Yield the samples from the broker, and add its queues to ``queues``."""
+        facts = Facts(*read())
+        queues.update(facts[Queues].by_name)
+        nodes, down = facts[Brokers].nodes, facts[MembersDown].by_node
+        running = [node.name for node in nodes if node.running]
+        missing = health.missing_replicas(queues.values(), self._names, running)
         for name in sorted({*running, *down}):
             affected = {*down.get(name, ()), *missing.get(name, ())}
             yield "clusterkit_broker_replicas_down", (name,), (len(affected),)
         for node in nodes:
-            yield "clusterkit_broker_up", (node["name"],), (int(node.get("running", False)),)
-            for resource, alarm in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")):
-                yield "clusterkit_broker_alarm", (node["name"], resource), (int(node.get(alarm, False)),)
+            yield "clusterkit_broker_up", (node.name,), (int(node.running),)
+            yield "clusterkit_broker_alarm", (node.name, "memory"), (int(node.memory_alarm),)
+            yield "clusterkit_broker_alarm", (node.name, "disk"), (int(node.disk_alarm),)
             for key, metric in _OF_BROKER.items():
-                if isinstance(value := node.get(key), int):  # a stopped node has no values
-                    yield metric, (node["name"],), (value,)
-        for queue in queues:
-            if queue["name"] == FAILED:  # a reader holds the messages unacknowledged
-                kept = queue.get("messages_ready", 0) + queue.get("messages_unacknowledged", 0)
-                yield "clusterkit_failed_tasks_kept", (), (kept,)
-                policy = queue.get("effective_policy_definition") or {}
-                if limit := capacity(policy, kept, queue.get("message_bytes", 0)):
-                    yield "clusterkit_failed_tasks_capacity", (), (limit,)
-            if queue["name"] in self._names:
-                labels = (queue["name"],)
-                found[queue["name"]] = Queue.from_api(queue)
-                # Failed messages that wait for redelivery (RabbitMQ 4.3) count as ready.
-                ready = queue.get("messages_ready", 0) + queue.get("messages_delayed", 0)
-                yield "clusterkit_queue_messages_ready", labels, (ready,)
-                unacknowledged = queue.get("messages_unacknowledged", 0)
-                yield "clusterkit_queue_messages_unacknowledged", labels, (unacknowledged,)
-                acknowledged = queue.get("message_stats", {}).get("ack", 0)
-                yield "clusterkit_queue_messages_acknowledged_total", labels, (acknowledged,)
-                yield "clusterkit_queue_consumers", labels, (queue.get("consumers", 0),)
+                if isinstance(value := node.usage.get(key), int):  # a stopped node has no values
+                    yield metric, (node.name,), (value,)
+        if failed := queues.get(FAILED):
+            kept = failed.ready + failed.unacknowledged  # a reader holds the messages unacknowledged
+            yield "clusterkit_failed_tasks_kept", (), (kept,)
+            if limit := capacity(failed.settings, kept, failed.size):
+                yield "clusterkit_failed_tasks_capacity", (), (limit,)
+        for name in sorted(queues.keys() & self._names):
+            for field, metric in _OF_QUEUE.items():
+                yield metric, (name,), (getattr(queues[name], field),)
 
 
 def of_schedule(store: redis.Redis) -> Iterator[Value]:

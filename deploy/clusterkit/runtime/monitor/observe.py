@@ -16,7 +16,6 @@ from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.catalogue.deployments import Deployer
 from clusterkit.runtime.monitor.catalogue.flushes import Flush
 from clusterkit.runtime.monitor.catalogue.hosts import Clocks, FullDisks
-from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.model import Facts, Finding, Severity, diagnose, flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
@@ -32,17 +31,18 @@ from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.tasks import MissedRuns, OverdueChords, Schedule
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
 from clusterkit.runtime.monitor.catalogue.workers import Hangs
-from clusterkit.runtime.monitor.queues import forwarding
+from clusterkit.runtime.monitor.queues import health, statistics
 from clusterkit.runtime.monitor.queues.dead_message import readable
-from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.quorum_members import members_down
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
 from clusterkit.runtime.util.host_capacity import is_full
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     import redis
+
+    from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 
 
 class Broker(Protocol):
@@ -50,11 +50,11 @@ class Broker(Protocol):
 
     vhost: str
 
-    def queues(self) -> list[dict[str, Any]]:
-        """Return all queues, as listed by RabbitMQ's HTTP API."""
+    def queues(self) -> dict[str, Queue]:
+        """Return all queues by name."""
 
-    def nodes(self) -> list[dict[str, Any]]:
-        """Return all broker nodes, as listed by RabbitMQ's HTTP API."""
+    def nodes(self) -> tuple[Node, ...]:
+        """Return all broker nodes."""
 
     def query(self, path: str) -> Any:
         """GET ``path`` from RabbitMQ's HTTP API and return the JSON body, or None if the request fails."""
@@ -135,17 +135,20 @@ def queue_problems(store: redis.Redis, names: Collection[str], queues: dict[str,
 
 
 def of_cluster(
-    broker: Broker, store: redis.Redis, names: Collection[str], writer: redis.Redis | None = None
+    read_broker: Callable[[], Iterable[object]],
+    store: redis.Redis,
+    names: Collection[str],
+    writer: redis.Redis | None = None,
 ) -> list[object]:
     """Return the facts that a monitor has without asking a host or a worker. ``names`` are the task queues.
 
-    A server that does not answer is a fact too, so this raises none of their errors. ``writer`` is a client
-    of the store that may write.
+    A server that does not answer is a fact too, so this raises none of their errors. ``read_broker``
+    returns `of_broker`, and ``writer`` is a client of the store that may write.
     """
     facts: list[object] = [Setup(queues=tuple(names), served_queues=tuple(names))]
     errors = {}
     try:
-        facts += [*_of_broker(broker)]
+        facts += read_broker()
     except (ClusterkitError, *ERRORS):
         errors["brokers"] = "the broker does not answer"
     try:
@@ -155,14 +158,13 @@ def of_cluster(
     return [*facts, Unreachable(errors)]
 
 
-def _of_broker(broker: Broker) -> Iterator[object]:
-    nodes, listed = tuple(map(Node.from_api, broker.nodes())), broker.queues()
+def of_broker(broker: Broker) -> tuple[Brokers, Queues, MembersDown, HeldMessages]:
+    """Return the facts about ``broker``. Its errors propagate."""
+    nodes, queues = broker.nodes(), statistics.with_samples(broker.queues(), broker.query, broker.vhost)
     running = [node.name for node in nodes if node.running]
-    yield Brokers(nodes)
-    yield (queues := Queues({item["name"]: Queue.from_api(item) for item in listed}))
-    yield HeldMessages(forwarding.stopped(queues.by_name.values(), broker.query, broker.vhost))
-    yield Backlogs.read(broker.query, broker.vhost)
-    yield MembersDown(members_down(listed, running, broker.query, broker.vhost))
+    down = members_down(statistics.memberships(queues.values()), running, broker.query, broker.vhost)
+    held = health.not_forwarded(queues.values())
+    return Brokers(nodes), Queues(queues), MembersDown(down), HeldMessages(held)
 
 
 def _for_monitors(store: redis.Redis, names: Collection[str]) -> Iterator[object]:

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
 
 from clusterkit.runtime.contract import counters
-from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.monitor.queues import backlog
-from clusterkit.runtime.monitor.queues.statistics import Queue
+from clusterkit.runtime.monitor.queues import backlog, health, statistics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     import redis
+
+    from clusterkit.runtime.monitor.queues.statistics import Queue
 
 #: A queue's numbers, and their headings.
 NUMBERS: Final = {
@@ -26,11 +25,6 @@ NUMBERS: Final = {
 }  # fmt: skip
 #: The headings on a terminal. With "waiting" for RabbitMQ's word, they would not fit in 80 columns.
 SHORT_HEADINGS: Final = tuple((NUMBERS | {"ready": "ready"}).values())
-_COLUMNS: Final = (
-    "messages,messages_ready,messages_delayed,messages_unacknowledged,message_bytes,"
-    "messages_details.avg_rate,message_stats.ack_details.avg_rate,effective_policy_definition,"
-    f"{backlog.COLUMNS}"
-)
 #: Seconds after which a node's report no longer says what the node runs.
 _OVERDUE: Final = 2 * counters.INTERVAL
 
@@ -42,25 +36,20 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue. A number
     is None while the broker has no statistics for it, as after a restart or a leader change.
     """
-    items = {
-        item["name"]: {key: value for key, value in item.items() if value != []}  # RabbitMQ's empty object
-        for item in get(f"queues/{quote(vhost, safe='')}?{backlog.SAMPLES}&columns={_COLUMNS}")
-    }
-    queues = {name: Queue.from_api(item) for name, item in items.items()}
+    queues = statistics.with_samples(statistics.read(get, vhost), get, vhost)
     by_node, paused = node_reports.read(store), paused_queues.read(store, names)
     current = [by_node[node] for node in by_node.keys() - overdue(store, by_node)]
     problems = [(problem.subject, problem.what) for problem in observe.queue_problems(store, names, queues)]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
-    delayed = [item.get("messages") for name, item in items.items() if name.startswith(DELAY_PREFIX)]
     return {
         "queues": [
             {"name": name, "paused": asdict(paused[name]) if name in paused else None}
             | {"problem": short.get(name, "")}
-            | _numbers(items.get(name, {"name": name}), current, paused)
+            | _numbers(queues.get(name), current, paused)
             for name in names
         ],
         "problems": [what for _, what in problems],
-        "delayed": sum(delayed) if items and None not in delayed else None,
+        "delayed": health.delayed_tasks(queues) if queues else None,
     }
 
 
@@ -73,18 +62,15 @@ def overdue(store: redis.Redis, nodes: Collection[str]) -> set[str]:
     return {node for node, milliseconds in left if counters.KEPT - milliseconds / 1000 > _OVERDUE}
 
 
-def _numbers(item: dict[str, Any], reports: list[counters.Report], paused: Collection[str]) -> dict[str, Any]:
-    queue = Queue.from_api(item)
-    if not queue.counted:
+def _numbers(queue: Queue | None, reports: list[counters.Report], paused: Collection[str]) -> dict[str, Any]:
+    if not queue or not queue.counted:
         return dict.fromkeys(NUMBERS) | {"trend": None, "is_late": False, "occupants": {}}
-    name, ready = queue.name, queue.ready
-    out = max(item.get("message_stats", {}).get("ack_details", {}).get("avg_rate", 0), 0)
-    growth = item.get("messages_details", {}).get("avg_rate", 0)
+    name, ready, samples = queue.name, queue.ready, queue.samples
+    out, growth = samples.mean_out_rate, samples.growth
     is_served = queue.consumers and name not in paused
-    samples = backlog.Backlog.from_api(item)
-    late = backlog.lateness(name, samples, reports) if is_served and ready else None
+    late = backlog.lateness(queue, reports) if is_served and ready else None
     is_shrinking = is_served and growth < 0 and samples.trend != "growing"
-    # The minute's average includes the idle time before a backlog, and the tasks before a standstill.
+    # The minute's average includes the idle time before a backlog, and the tasks before a stall.
     rate = 0 if late and late.stuck else samples.out_rate() or out
     # The fast path does not track its tasks one by one, but a node with one queue runs nothing else.
     running = sum(

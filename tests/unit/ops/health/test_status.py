@@ -38,6 +38,7 @@ from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
 from clusterkit.runtime.monitor.catalogue.brokers import MembersDown
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues.health import missing_replicas
+from clusterkit.runtime.monitor.queues.statistics import Samples
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -163,9 +164,6 @@ class FakeBroker:
 
     def members_down(self) -> dict[str, list[str]]:
         return {}
-
-    def held(self, queues: Any) -> dict[str, int]:
-        return {queue.name: queue.held for queue in queues if queue.held and queue.name in CLUSTER.queues}
 
     def version(self) -> str:
         return VERSION
@@ -613,7 +611,9 @@ def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.M
 
 
 def test_reports_dead_letters_blocked_in_their_queue() -> None:
-    (problem,) = collect(queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2)}).problems
+    (problem,) = collect(
+        queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2, samples=Samples(held=(2, 2)))}
+    ).problems
     assert "2 dead letters cannot leave queue cpu: cause unknown; run `clusterkit up`" in problem
 
 

@@ -58,8 +58,8 @@ def test_reads_queues_and_nodes_from_the_http_api() -> None:
         threading.Thread(target=server.serve_forever).start()
         place = f"127.0.0.1:{server.server_port}/api/"
         broker = Broker(f"http://flower:secret@{place}", "/")
-        assert broker.queues() == [{"name": "io"}]
-        assert broker.nodes() == [{"name": "rabbit@h1"}]
+        assert [*broker.queues()] == ["io"]
+        assert [node.name for node in broker.nodes()] == ["rabbit@h1"]
         with pytest.raises(HTTPError, match="401"):
             Broker(f"http://flower:wrong@{place}", "/").queues()
         server.shutdown()

@@ -18,6 +18,7 @@ from clusterkit.runtime.contract.x_death import REASONS
 from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.task_counters import Counters
 from clusterkit.runtime.monitor.metrics import METRICS, Metrics
+from clusterkit.runtime.monitor.queues import statistics
 from clusterkit.runtime.util import host_capacity
 
 #: In the order in which the tests name them.
@@ -67,10 +68,13 @@ def samples(
         "mem_alarm": True,
         "disk_free_alarm": False,
         "disk_free": 5,
+        "disk_free_limit": 1,
+        "mem_used": 9,
+        "mem_limit": 8,
     }
     broker: Any = SimpleNamespace(
-        queues=queues,
-        nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}],
+        queues=lambda: statistics.read(lambda _: queues(), "/"),
+        nodes=lambda: [*map(statistics.Node.from_api, [alarmed, {"name": "rabbit@h2"}])],
         query=lambda _: None,
         vhost="/",
     )

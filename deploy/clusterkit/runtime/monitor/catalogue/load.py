@@ -3,40 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Self
-from urllib.parse import quote
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Finding, Severity, entry
-from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues import backlog
 from clusterkit.runtime.remedies import Heals, Manual
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from clusterkit.runtime.contract.counters import Report
 
 #: The most task names in a sentence.
 _NAMED: Final = 3
-
-
-@dataclass(frozen=True)
-class Backlogs:
-    """The last minute of each queue that has ready messages."""
-
-    by_queue: dict[str, backlog.Backlog]
-
-    @classmethod
-    def read(cls, query: Callable[[str], Any], vhost: str) -> Self | None:
-        """Return the fact, or None if ``query`` gets no list from RabbitMQ's HTTP API."""
-        items = query(f"queues/{quote(vhost, safe='')}?{backlog.SAMPLES}&columns={backlog.COLUMNS}")
-        if not isinstance(items, list):
-            return None
-        backlogs = {item["name"]: backlog.Backlog.from_api(item) for item in items}
-        return cls({name: samples for name, samples in backlogs.items() if samples.waiting})
 
 
 @entry(
@@ -73,15 +55,15 @@ def queue_catching_up(facts: Facts) -> Iterator[Finding]:
 
 def _late_queues(facts: Facts, *, is_shrinking: bool) -> Iterator[tuple[str, backlog.Lateness, str]]:
     reports = facts[Reports].by_node.values()
-    for name, samples in facts[Backlogs].by_queue.items():
-        late = None if name in facts[Paused].queues else backlog.lateness(name, samples, reports)
-        if not late or is_shrinking != (samples.trend == "shrinking" and not late.stuck):
+    for name, queue in facts[Queues].by_name.items():
+        late = None if name in facts[Paused].queues else backlog.lateness(queue, reports)
+        if not late or is_shrinking != (queue.samples.trend == "shrinking" and not late.stuck):
             continue
         tasks = ", ".join(_in_slots_of(name, reports)[:_NAMED])
         delay = f"a new one would wait {duration(round(late.wait or 0))}"
         if late.stuck:
             delay = f"none has finished for {duration(late.stuck)}"
-        details = f": {counted(samples.waiting, 'task waits', 'tasks wait')}, and {delay}"
+        details = f": {counted(queue.samples.waiting, 'task waits', 'tasks wait')}, and {delay}"
         yield name, late, f"{details}. Its slots run {tasks}" if tasks else details
 
 

@@ -40,7 +40,7 @@ _REOPENS_AT: Final = 0.8
 def _unserved(facts: Facts) -> Iterator[Queue]:
     """Yield the task queues that have no consumer, and are not paused.
 
-    The nodes' word counts too: the broker's consumer count is up to 5 s old, and 0 just after a restart.
+    The nodes' reports count too: the broker's consumer count is up to 5 s old, and 0 just after a restart.
     """
     queues, consumed = facts[Queues].by_name, set(facts[Paused].queues)
     if workers := facts.get(Workers):
@@ -191,7 +191,7 @@ def _of_failed_tasks(facts: Facts, *, full: bool) -> Iterator[Finding]:
         yield Finding(what, Edit(advice, key), FAILED)
 
 
-# No maintenance makes it worse.
+# It does not block maintenance, because taking a host out of service adds no failed tasks.
 @entry(Area.QUEUES, Edit, alerts=(alerts.FAILED_TASKS_NEARLY_FULL,), blocks=False)
 def failed_tasks_full(facts: Facts) -> Iterator[Finding]:
     """The queue of failed tasks is full, so each new one becomes a dead letter."""
@@ -212,7 +212,7 @@ def _of_stalls(facts: Facts, *, is_certain: bool) -> Iterator[Finding]:
     """Yield each queue whose tasks wait while all of its nodes have finished nothing for unusually long.
 
     It is certain if an earlier run shows what is usual. A task that waits for a rate limit or a key occupies
-    no slot, so it causes no standstill.
+    no slot, so it causes no stall.
     """
     reports, paused, setup = facts[Reports].by_node.values(), facts[Paused].queues, facts.setup
     rollback = setup.run("", *(facts.get(Deployments) or Deployments()).rollback or ("rollback",))

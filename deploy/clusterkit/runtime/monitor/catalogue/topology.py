@@ -48,7 +48,7 @@ class Topology:
 
 @dataclass(frozen=True)
 class HeldMessages:
-    """Queue -> the number of dead letters or due tasks that cannot leave it (`forwarding.stopped`)."""
+    """Queue -> the number of dead letters or due tasks that cannot leave it (`health.not_forwarded`)."""
 
     by_queue: dict[str, int]
 

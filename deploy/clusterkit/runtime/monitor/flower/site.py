@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -102,7 +103,8 @@ class Site:
 
     def findings(self) -> list[Finding]:
         """Return what the catalogue finds in the servers and the history. No worker is asked."""
-        facts = observe.of_cluster(self.broker, self.store, self.file.queues, writer=self.admin_store)
+        read_broker = partial(observe.of_broker, self.broker)
+        facts = observe.of_cluster(read_broker, self.store, self.file.queues, writer=self.admin_store)
         facts += [self.cached(self.heartbeats), _bursts()]
         if "results" not in Facts(*facts)[Unreachable].errors:  # or this would wait for a second timeout
             with contextlib.suppress(RedisError):

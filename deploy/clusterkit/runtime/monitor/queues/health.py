@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.queues import DELAY_PREFIX, due_queue
+from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.quorum_members import REDUNDANT
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 _MAX_NAMES: Final = 3
 #: Seconds of lag at which the result store counts a replica as down (`min-replicas-max-lag`).
 _MAX_LAG: Final = 10
+#: The number of samples that show that a queue does not forward delayed tasks, or the rarer dead letters.
+_DELAYED_SAMPLES, _DEAD_SAMPLES = 8, 2
 
 
 def missing_replicas(
@@ -36,6 +39,23 @@ def missing_replicas(
     return missing
 
 
+def not_forwarded(queues: Iterable[Queue]) -> dict[str, int]:
+    """Return how many delayed tasks or dead letters each of ``queues`` has stopped forwarding.
+
+    RabbitMQ keeps an expired or rejected message in its queue until the target has confirmed it. A busy delay
+    queue always holds a few such messages, so only a number that never falls is evidence.
+    """
+    stopped = {}
+    for queue in queues:
+        is_delay = queue.name.startswith(DELAY_PREFIX) and queue.name != OTHER_DUE
+        needed = _DELAYED_SAMPLES if is_delay else _DEAD_SAMPLES
+        counts = queue.samples.held[-needed:]
+        never_falls = all(before <= after for before, after in pairwise(counts))
+        if queue.held and len(counts) == needed and counts[0] > 0 and never_falls:
+            stopped[queue.name] = queue.held
+    return stopped
+
+
 def replicas_in_sync(info: Mapping[str, Any]) -> set[str]:
     """Return the addresses of the result store's replicas that are in sync, from the master's `INFO`."""
     replicas = [info[f"slave{number}"] for number in range(info["connected_slaves"])]
@@ -45,6 +65,13 @@ def replicas_in_sync(info: Mapping[str, Any]) -> set[str]:
         for replica in replicas
         if replica["state"] == "online" and replica["offset"] > 0 and replica["lag"] < _MAX_LAG
     }
+
+
+def delayed_tasks(queues: Mapping[str, Queue]) -> int | None:
+    """Return the number of tasks in the delay queues, or None while one of those has no statistics."""
+    delay_queues = [queue for name, queue in queues.items() if name.startswith(DELAY_PREFIX)]
+    is_known = all(queue.counted for queue in delay_queues)
+    return sum(queue.messages for queue in delay_queues) if is_known else None
 
 
 def due_tasks(queues: Mapping[str, Queue], name: str) -> int:

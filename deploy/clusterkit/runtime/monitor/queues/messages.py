@@ -13,7 +13,6 @@ import time
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
-from urllib.parse import quote
 
 import amqp
 from amqp import serialization, spec
@@ -31,6 +30,7 @@ from clusterkit.runtime.errors import (
     ClusterUnreachableError,
     PublishTimeoutError,
 )
+from clusterkit.runtime.monitor.queues import statistics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -330,19 +330,17 @@ def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> i
     ``get`` requests a path of RabbitMQ's HTTP API. Nothing is raised if it has no statistics of the queue.
     Return the bytes of the queue's bodies for a `SoleReader`, or None if they are unknown.
     """
-    columns = "state,effective_policy_definition,message_bytes"
-    details = get(f"queues/{quote(vhost, safe='')}/{queue}?columns={columns}") or {}
-    if details.get("state") != "running" or "effective_policy_definition" not in details:
+    details = statistics.find(get, vhost, queue)
+    if not details or not details.has_settings:
         return None
-    limit = dict(details["effective_policy_definition"]).get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
+    limit = details.settings.get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
     if 0 <= limit < UNLIMITED_DELIVERIES:
         raise ClusterkitError(
             f"cannot read queue {queue}: its policy is missing or overridden, so RabbitMQ would delete each"
             f" message after {limit + 1} reads",
             next_step="remove any other policy that matches the queue, then run clusterkit up",
         )
-    size: int | None = details.get("message_bytes")
-    return size
+    return details.size if details.counted else None
 
 
 def check_queue(connection: Connection, queue: str) -> int:

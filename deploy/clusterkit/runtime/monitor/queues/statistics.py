@@ -1,11 +1,100 @@
-"""Queues and broker nodes, as RabbitMQ's HTTP API reports them."""
+"""Queues and broker nodes, as RabbitMQ's HTTP API reports them.
+
+The status, the commands, the pages and the metrics all get their queues from `read`. To use another of
+RabbitMQ's values, add a field to `Queue`.
+"""
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
-from typing import Any, Final, Self
+from dataclasses import dataclass, field, replace
+from itertools import pairwise, takewhile
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from urllib.parse import quote
 
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+#: Seconds between two samples, which is the interval of RabbitMQ's statistics.
+STEP: Final = 5
+_TOTALS: Final = "disable_stats=false&enable_queue_totals=true"
+_SAMPLES: Final = (
+    f"lengths_age=60&lengths_incr={STEP}&msg_rates_age=60&msg_rates_incr={STEP}&columns=name,messages_details,"
+    "messages_ready_details.samples,messages_unacknowledged_details.samples,message_stats.ack_details"
+)
+#: The fewest samples that show a backlog's trend and rate. With fewer, a stale sample would weigh too much.
+_TREND_SAMPLES: Final = 5
+#: The number of samples through which a sustained backlog has grown.
+_SUSTAINED_SAMPLES: Final = 10
 _USAGE: Final = ("mem_used", "mem_limit", "disk_free", "disk_free_limit")
+
+Trend = Literal["growing", "shrinking", "steady"]
+
+
+@dataclass(frozen=True)
+class Samples:
+    """A queue's last minute. Each series has a value for every `STEP`, oldest first, or is empty."""
+
+    ready: tuple[int, ...] = ()
+    acknowledged: tuple[int, ...] = ()
+    held: tuple[int, ...] = ()
+    """The series of the same fields of `Queue`."""
+    mean_out_rate: float = 0
+    growth: float = 0
+    """The minute's averages, in messages per second: acknowledgements, and the change of the length."""
+
+    @classmethod
+    def from_api(cls, item: dict[str, Any]) -> Self:
+        """Create the samples from an item of ``/api/queues`` that has them."""
+        lengths, acks = _nested(item, "messages_details"), _nested(item, "message_stats", "ack_details")
+        ready = _series(_nested(item, "messages_ready_details"))
+        unacknowledged = _series(_nested(item, "messages_unacknowledged_details"))
+        counts = zip(_series(lengths), ready, unacknowledged, strict=False)
+        return cls(
+            ready=ready,
+            acknowledged=_series(acks),
+            held=tuple(total - waiting - delivered for total, waiting, delivered in counts),
+            mean_out_rate=max(acks.get("avg_rate", 0), 0),
+            growth=lengths.get("avg_rate", 0),
+        )
+
+    @property
+    def waiting(self) -> int:
+        """The number of ready messages in the latest sample."""
+        return self.ready[-1] if self.ready else 0
+
+    @property
+    def _since_empty(self) -> int:
+        """The number of samples since the queue was last empty."""
+        return len([*takewhile(bool, reversed(self.ready))])
+
+    @property
+    def trend(self) -> Trend:
+        """How the backlog has changed in the last 20 s. A tenth of the throughput is noise."""
+        change = self.waiting - self.ready[-_TREND_SAMPLES:][0] if self.waiting else 0
+        if abs(change) <= max(2, _increase(self.acknowledged[-_TREND_SAMPLES:]) / 10):
+            return "steady"
+        return "growing" if change > 0 else "shrinking"
+
+    @property
+    def is_sustained(self) -> bool:
+        """Whether the backlog has grown in every 15 s of the last 45."""
+        points = self.ready[-_SUSTAINED_SAMPLES::3]
+        return self._since_empty >= _SUSTAINED_SAMPLES and all(
+            before < after for before, after in pairwise(points)
+        )
+
+    def out_rate(self, slots: int = 0) -> float:
+        """Return the tasks per second that have left since the queue was last empty; 0 if that is unknown.
+
+        With ``slots``, count that many more, because each slot's task may be about to finish. The counter of
+        acknowledgements can lag behind the queue's length, so the first and the last step may be left out.
+        """
+        totals = self.acknowledged[-self._since_empty :] if self._since_empty >= _TREND_SAMPLES else ()
+        if not _increase(totals):
+            return 0
+        return max(
+            (_increase(part) + slots) / (STEP * max(len(part) - 1, 1)) for part in (totals, totals[1:-1])
+        )
 
 
 @dataclass(frozen=True)
@@ -35,6 +124,15 @@ class Queue:
     """The combined definition of both policies."""
     size: int = 0
     """Bytes in the bodies of the messages."""
+    has_settings: bool = False
+    """Whether the queue runs and has reported ``settings``, so that a missing key is really not set."""
+    online: tuple[str, ...] | None = None
+    """The ``members`` that are up; None if the broker does not say."""
+    exclusive: bool = False
+    acknowledged: int = 0
+    """Number of messages that consumers have acknowledged. A restart resets it."""
+    samples: Samples = Samples()
+    """Empty unless the queue comes from `with_samples`."""
 
     @property
     def messages(self) -> int:
@@ -44,9 +142,10 @@ class Queue:
     @classmethod
     def from_api(cls, item: dict[str, Any]) -> Self:
         """Create a queue from an item of ``/api/queues``."""
+        item = {key: value for key, value in item.items() if value is not None}
         ready = item.get("messages_ready", 0) + item.get("messages_delayed", 0)
         unacknowledged = item.get("messages_unacknowledged", 0)
-        out_rate = item.get("message_stats", {}).get("ack_details", {}).get("rate", 0)
+        out_rate = _nested(item, "message_stats", "ack_details").get("rate", 0)
         return cls(
             name=item["name"],
             type=item.get("type", "?"),
@@ -57,18 +156,36 @@ class Queue:
             held=max(item.get("messages", 0) - ready - unacknowledged, 0),
             counted="messages_ready" in item and "consumers" in item,
             # RabbitMQ's publish rate omits delayed tasks, which arrive by dead-lettering.
-            in_rate=max(out_rate + item.get("messages_details", {}).get("rate", 0), 0),
+            in_rate=max(out_rate + _nested(item, "messages_details").get("rate", 0), 0),
             out_rate=out_rate,
-            policy=item.get("policy") or "",
-            operator_policy=item.get("operator_policy") or "",
-            settings=item.get("effective_policy_definition") or {},
+            policy=item.get("policy", ""),
+            operator_policy=item.get("operator_policy", ""),
+            settings=_nested(item, "effective_policy_definition"),
             size=item.get("message_bytes", 0),
+            has_settings=item.get("state") == "running" and "effective_policy_definition" in item,
+            online=tuple(item["online"]) if "online" in item else None,
+            exclusive=item.get("exclusive", False),
+            acknowledged=_nested(item, "message_stats").get("ack", 0),
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields as a JSON-serialisable dict. Counts the broker has not reported are None."""
-        counts = ("ready", "unacknowledged", "consumers", "held", "in_rate", "out_rate")
-        return {**asdict(self), **({} if self.counted else dict.fromkeys(counts))}
+        """Return the queue for `status --json`. Counts that the broker has not reported are None."""
+        return {
+            "name": self.name,
+            "type": self.type,
+            "ready": self.ready if self.counted else None,
+            "unacknowledged": self.unacknowledged if self.counted else None,
+            "consumers": self.consumers if self.counted else None,
+            "members": self.members,
+            "held": self.held if self.counted else None,
+            "counted": self.counted,
+            "in_rate": self.in_rate if self.counted else None,
+            "out_rate": self.out_rate if self.counted else None,
+            "policy": self.policy,
+            "operator_policy": self.operator_policy,
+            "settings": self.settings,
+            "size": self.size,
+        }
 
 
 @dataclass(frozen=True)
@@ -94,3 +211,59 @@ class Node:
             partitioned_from=tuple(item.get("partitions", ())),
             usage={name: item[name] for name in _USAGE} if item.keys() >= {*_USAGE} else {},
         )
+
+
+def read(get: Callable[[str], Any], vhost: str) -> dict[str, Queue]:
+    """Return the queues by name. ``get`` requests a path of the HTTP API, and its errors propagate."""
+    return {item["name"]: Queue.from_api(item) for item in get(_path(vhost, _TOTALS))}
+
+
+def find(get: Callable[[str], Any], vhost: str, name: str) -> Queue | None:
+    """Return the queue ``name``, or None if it does not exist or ``get`` returns no list.
+
+    This lists all queues, because a monitor's proxy forwards no request for a single one.
+    """
+    item = _by_name(get(_path(vhost, _TOTALS))).get(name)
+    return Queue.from_api(item) if item else None
+
+
+def with_samples(queues: Mapping[str, Queue], get: Callable[[str], Any], vhost: str) -> dict[str, Queue]:
+    """Return ``queues`` with the samples that the broker has.
+
+    This is a second request, because a reply with samples has the counts of its last sample, not the latest.
+    """
+    items = _by_name(get(_path(vhost, _SAMPLES)))
+    return {
+        name: replace(queue, samples=Samples.from_api(items[name])) if name in items else queue
+        for name, queue in queues.items()
+    }
+
+
+def memberships(queues: Iterable[Queue]) -> list[dict[str, Any]]:
+    """Return ``queues`` for `quorum_members`, which also runs on hosts where it cannot import `Queue`."""
+    known = (queue for queue in queues if queue.online is not None)
+    return [{"name": queue.name, "members": queue.members, "online": queue.online} for queue in known]
+
+
+def _path(vhost: str, parameters: str) -> str:
+    return f"queues/{quote(vhost, safe='')}?{parameters}"
+
+
+def _by_name(reply: object) -> dict[str, dict[str, Any]]:
+    return {item["name"]: item for item in reply} if isinstance(reply, list) else {}
+
+
+def _nested(item: dict[str, Any], *keys: str) -> dict[str, Any]:
+    """Return the object at the path ``keys``, or {}. RabbitMQ writes an empty object as []."""
+    for key in keys:
+        item = item.get(key) or {}
+    return item
+
+
+def _series(details: dict[str, Any]) -> tuple[int, ...]:
+    samples = sorted(details.get("samples", ()), key=lambda sample: sample["timestamp"])
+    return tuple(sample["sample"] for sample in samples)
+
+
+def _increase(totals: Sequence[int]) -> int:
+    return sum(max(after - before, 0) for before, after in pairwise(totals))  # a restart resets the counter

@@ -19,6 +19,7 @@ from clusterkit.ops.remote import definitions, management, session
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
 from clusterkit.runtime.monitor.catalogue.model import flatten
+from clusterkit.runtime.monitor.queues import statistics
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 
@@ -52,8 +53,8 @@ def wait_for_finding(live: LiveCluster, text: str) -> None:
 
     def is_reported() -> bool:
         broker = live.administrator()
-        queues = broker.queues()
-        state = facts._recheck(broker, queues) | {"version": broker.version(), "declared": broker.declared()}
+        queues = statistics.with_samples(broker.queues(), broker.get, broker.vhost)
+        state = {"version": broker.version(), "declared": broker.declared()}
         snapshot = facts.ClusterState(live.model, 0, Hosts(()), queues=queues, **state)
         return any(text in finding.what for finding in flatten(status.judge(snapshot).findings))
 

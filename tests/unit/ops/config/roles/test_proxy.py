@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,9 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.roles import proxy
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.credentials.pki import Identity
+from clusterkit.runtime.monitor import observe
+from clusterkit.runtime.monitor.queues.messages import check_delivery_limit
+from clusterkit.runtime.monitor.queues.statistics import Queue
 from clusterkit.runtime.monitor.quorum_members import members_down
 from tests.support.inputs import vaults
 from tests.unit.ops.config.roles.example import CLUSTER
@@ -84,6 +88,11 @@ def test_proxies_only_the_endpoints_that_the_exporter_reads_to_the_brokers() -> 
     asked = ["nodes"]
     members_down([{"name": "io", "members": "abc", "online": "abc"}], "abc", asked.append, "/")
     assert [bool(re.search(pattern, f"/api/{path}")) for path in asked] == [True] * 3
+    asked.clear()
+    check_delivery_limit(asked.append, "/", "celery.failed")
+    held = {"celery_delayed_0": Queue("celery_delayed_0", "quorum", 0, 0, 0, held=1)}
+    observe.of_broker(Mock(nodes=tuple, queues=lambda: held, query=asked.append, vhost="/"))
+    assert {path.partition("?")[0] for path in asked} == {"queues/%2F"}
     assert not re.search(pattern, "/api/definitions")
     assert block(server, "location /").strip() == "return 404;"
     assert re.findall(r"server (\S+) max_fails", text) == ["192.0.2.1:15671", "192.0.2.2:15671"]

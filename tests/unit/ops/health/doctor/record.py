@@ -48,7 +48,7 @@ def shortened(found: ClusterState) -> dict[str, Any]:
             answers["workers"][command][node] = one_or_many
     temporary = ("celeryev", ".reply.")
     answers["queues"] = [
-        asdict(queue) for name, queue in found.queues.items() if not any(part in name for part in temporary)
+        queue.to_json() for name, queue in found.queues.items() if not any(part in name for part in temporary)
     ]
     return answers
 

@@ -11,13 +11,11 @@ from clusterkit.runtime.contract.counters import Counts, Histogram, Report
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.flushes import Flush
-from clusterkit.runtime.monitor.catalogue.load import Backlogs
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
-from clusterkit.runtime.monitor.queues import forwarding
-from clusterkit.runtime.monitor.queues.backlog import Backlog
-from clusterkit.runtime.monitor.queues.statistics import Queue
+from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues.statistics import Queue, Samples
 from tests.support.servers import resultstore
 
 
@@ -48,8 +46,8 @@ def test_only_held_messages_that_never_fall_are_evidence(name, held, is_stopped)
         }
         for kind, counts in series.items()
     }
-    queue = Queue(name, "quorum", 7, 0, 0, held=held[-1])
-    assert forwarding.stopped([queue], lambda _: item, "/") == ({name: held[-1]} if is_stopped else {})
+    queue = Queue(name, "quorum", 7, 0, 0, held=held[-1], samples=Samples.from_api(item))
+    assert health.not_forwarded([queue]) == ({name: held[-1]} if is_stopped else {})
 
 
 @pytest.mark.parametrize(("ready", "expected"), [(0, ["delays-stopped"]), (10, ["queue-full"])])
@@ -70,9 +68,13 @@ def test_every_queue_whose_forwarding_has_stopped_gets_the_advice_to_restart(que
 def late_queue(run_seconds):
     counts = Counts(ran=Histogram(100 * run_seconds, [100]))
     report = Report("prefork", "r", 2, 2, ("cpu",), final=False, tasks={"add": counts})
-    samples = Backlog(1, tuple(range(9_000, 9_120, 10)), tuple(range(0, 1_200, 100)))
+    samples = Samples(tuple(range(9_000, 9_120, 10)), tuple(range(0, 1_200, 100)))
     reports = Reports({"cpu@h1": replace(report, occupants={"cpu": {"add": 2}})})
-    return Backlogs({"cpu": samples}), reports, Paused(())
+    return (
+        Queues({"cpu": Queue("cpu", "quorum", samples.waiting, 2, 1, samples=samples)}),
+        reports,
+        Paused(()),
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,19 +14,22 @@ import pytest
 
 from clusterkit.runtime.contract.counters import Counts, Histogram, Report, Stall
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose, load
-from clusterkit.runtime.monitor.catalogue.observations import Paused, Reports
+from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.flower.incidents import Incidents
-from clusterkit.runtime.monitor.queues.backlog import STEP, Backlog
+from clusterkit.runtime.monitor.queues.statistics import STEP, Queue, Samples
 from tests.support.harness import ROOT
 
 NODE = Report("prefork", "r1", 2, 2, ("io",), final=False, tasks={}, occupants={"io": {"resize": 2}})
 ENTRIES = (load.queue_falling_behind, load.queue_catching_up)
-GROWING = Backlog(1, tuple(range(0, 260, 20)), tuple(range(0, 130, 10)))
-STANDING = Backlog(1, (0,) * 4 + (40,) * 9, ())
+GROWING = Samples(tuple(range(0, 260, 20)), tuple(range(0, 130, 10)))
+STANDING = Samples((0,) * 4 + (40,) * 9, ())
 
 
-def judge(backlog: Backlog, node: Report = NODE, paused: tuple[str, ...] = ()) -> list[Finding]:
-    return diagnose(Facts(load.Backlogs({"io": backlog}), Reports({"io@h1": node}), Paused(paused)), ENTRIES)
+def judge(
+    samples: Samples, node: Report = NODE, paused: tuple[str, ...] = (), consumers: int = 1
+) -> list[Finding]:
+    queues = Queues({"io": Queue("io", "quorum", samples.waiting, 0, consumers, samples=samples)})
+    return diagnose(Facts(queues, Reports({"io@h1": node}), Paused(paused)), ENTRIES)
 
 
 def simulate(
@@ -44,7 +47,7 @@ def simulate(
                 reported[index] = int(value)
         if not second % STEP:
             samples = [*samples[1:], (reported[0], reported[1])]
-        yield judge(Backlog(1, *zip(*samples, strict=True)))
+        yield judge(Samples(*zip(*samples, strict=True)))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -83,7 +86,7 @@ def test_names_the_task_of_another_queue_that_fills_the_slots() -> None:
 
 
 def test_a_paused_or_unserved_queue_has_another_entry() -> None:
-    assert judge(GROWING, paused=("io",)) == judge(replace(GROWING, consumers=0)) == []
+    assert judge(GROWING, paused=("io",)) == judge(GROWING, consumers=0) == []
 
 
 @pytest.mark.parametrize(
@@ -96,7 +99,7 @@ def test_a_paused_or_unserved_queue_has_another_entry() -> None:
         (50, None, 3_600, False),
     ],
 )
-def test_a_standstill_counts_once_it_is_unusual(
+def test_a_stall_counts_once_it_is_unusual(
     seconds: int, usual: int | None, allowed: int, is_late: bool
 ) -> None:
     node = replace(NODE, standstill=Stall(seconds=seconds, tasks=["resize"], usual=usual, allowed=allowed))
@@ -117,9 +120,12 @@ def test_a_broker_without_rates_is_no_evidence() -> None:
 def recorded(scene: str) -> Iterator[Facts]:
     """Yield the facts that `test_overview_incidents.py` has recorded, every `STEP`."""
     for frame in json.loads((ROOT / "tests/support/inputs/backlogs.json").read_text())[scene]:
-        backlogs = {name: Backlog(**fields) for name, fields in frame["backlogs"].items()}
+        queues = {}
+        for name, fields in frame["backlogs"].items():
+            samples = Samples(fields["ready"], fields["acknowledged"])
+            queues[name] = Queue(name, "quorum", samples.waiting, 0, fields["consumers"], samples=samples)
         reports = {node: Report.from_json(fields) for node, fields in frame["reports"].items()}
-        yield Facts(load.Backlogs(backlogs), Reports(reports), Paused(()))
+        yield Facts(Queues(queues), Reports(reports), Paused(()))
 
 
 @pytest.mark.parametrize("scene", ["idle", "burst"])

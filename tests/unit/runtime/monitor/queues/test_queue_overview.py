@@ -22,6 +22,7 @@ from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import queue_overview as overview
 from clusterkit.runtime.monitor.flower.site import Site
 from clusterkit.runtime.monitor.queues import pausing
+from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from tests.support.servers.resultstore import Store, running
 
 
@@ -70,16 +71,19 @@ def test_a_queue_without_statistics_is_unknown_instead_of_empty(store: Store) ->
 @pytest.mark.parametrize(
     ("levels", "delayed"),
     [
-        ([{"messages": 2}, {"messages": 1}], 3),
-        ([{"messages": 0}], 0),
-        ([{"messages": 0}, {}], None),
+        ([2, 1], 3),
+        ([0], 0),
+        ([0, None], None),
         ([], None),
     ],
 )
 def test_the_number_of_delayed_tasks_needs_the_statistics_of_each_delay_queue(
-    store: Store, levels: list[dict[str, int]], delayed: int | None
+    store: Store, levels: list[int | None], delayed: int | None
 ) -> None:
-    items = [{"name": f"celery_delayed_{level}", **item} for level, item in enumerate(levels)]
+    items = [
+        {"name": f"celery_delayed_{level}", "messages_ready": ready, "consumers": 0}
+        for level, ready in enumerate(levels)
+    ]
     flower = store_client(store.file("flower"), retry_for=0)
     assert overview.read(lambda _: items, flower, [], "/")["delayed"] == delayed
 
@@ -152,8 +156,10 @@ def test_the_banner_applies_the_rules_of_the_status(  # noqa: PLR0913, PLR0917
     assert site.problems() == ["the broker does not answer"]
     item = {"name": name, "messages_ready": ready, "effective_policy_definition": {"max-length": 10}}
     items = [item, *({"name": queue} for queue in site.file.queues)]
-    monkeypatch.setattr(site.broker, "nodes", lambda: [{"name": "rabbit@h1", "running": True} | node])
-    monkeypatch.setattr(site.broker, "queues", lambda: items)
+    monkeypatch.setattr(
+        site.broker, "nodes", lambda: [Node.from_api({"name": "rabbit@h1", "running": True} | node)]
+    )
+    monkeypatch.setattr(site.broker, "queues", lambda: {item["name"]: Queue.from_api(item) for item in items})
     monkeypatch.setattr(site.broker, "query", lambda path: items if path.startswith("queues/") else None)
     assert [problem in actual for actual in site.problems()] == [True] * bool(problem)
 
