@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import traceback
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
+from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.monitor.catalogue.setup import Setup
-from clusterkit.runtime.remedies import Remedy, Repair, Run
+from clusterkit.runtime.remedies import Manual, Remedy, Repair, Run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -84,7 +87,7 @@ class Finding:
     """The observed values, unless ``what`` includes them."""
     entry: Entry = field(default_factory=lambda: Entry("", Area.HOSTS, "", None), repr=False)
     symptoms: tuple[Finding, ...] = ()
-    """The evaluation fills in these two."""
+    """`Entry.find` sets ``entry``, and `diagnose` sets ``symptoms``."""
 
     @property
     def id(self) -> str:
@@ -161,7 +164,7 @@ class Entry:
     area: Area
     summary: str
     condition: Condition | None = field(repr=False)
-    """None if only Prometheus can tell, from a rate or a trend."""
+    """None if no fact shows it. Prometheus finds most of these in a rate or a trend."""
     severity: Severity = Severity.PROBLEM
     remedies: tuple[type[Remedy], ...] = ()
     explains: tuple[str, ...] = ()
@@ -173,14 +176,30 @@ class Entry:
     """For a rule of the doctor: the documentation or the test result that justifies it."""
 
     def find(self, facts: Facts) -> list[Finding]:
-        """Return this entry's findings, up to the first fact that its condition needs and ``facts`` lack."""
+        """Return this entry's findings, up to the first fact that its condition needs and ``facts`` lack.
+
+        If the condition raises, the last finding reports that, so that it hides no other entry's findings.
+        """
         findings: list[Finding] = []
         try:
             for finding in self.condition(facts) if self.condition else ():
                 findings.append(replace(finding, entry=self))  # noqa: PERF401
         except _UnknownError:
             pass
+        except InterruptedByUserError:
+            raise
+        except Exception as error:  # noqa: BLE001 - it becomes a finding
+            findings.append(self._failure(error))
         return findings
+
+    def _failure(self, error: Exception) -> Finding:
+        """Return the finding about ``error``. It is as serious as what this entry could not rule out."""
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        # Not the error's text, which may quote a secret.
+        cause = f"{type(error).__name__} in {Path(frame.filename).name}, line {frame.lineno}"
+        failed = replace(_CHECK_FAILED, severity=self.severity, blocks=self.blocks, source=self.source)
+        remedy = Manual("report this as a bug in clusterkit")
+        return Finding(f"the check {self.id} failed with {cause}", remedy, self.id, entry=failed)
 
 
 #: The entries of the status, Flower and the alerts, by ID.
@@ -192,6 +211,18 @@ def add(new: Entry) -> Entry:
     if ENTRIES.setdefault(new.id, new) is not new:
         raise ValueError(f"the catalogue already has an entry {new.id}")
     return new
+
+
+_CHECK_FAILED: Final = add(
+    Entry(
+        "check-failed",
+        Area.MONITORING,
+        "A check has raised an error. The finding has that check's severity.",
+        None,
+        remedies=(Manual,),
+        no_alert="It is a bug.",
+    )
+)
 
 
 def entry(  # noqa: PLR0913 - the fields of an entry

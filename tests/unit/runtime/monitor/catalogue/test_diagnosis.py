@@ -71,6 +71,21 @@ def test_an_unknown_fact_gives_no_finding():
     assert entry.find(Facts(Disk(has_room=False)))
 
 
+@pytest.mark.parametrize("severity", [Severity.PROBLEM, Severity.REMARK])
+def test_an_entry_that_raises_becomes_a_finding_and_hides_no_other(found, severity):
+    def condition(_):
+        yield Finding("first", WAIT)
+        raise KeyError("hunter2")
+
+    faulty = Entry("faulty", Area.HOSTS, "", condition, severity)
+    findings = {finding.id: finding for finding in diagnose(Facts(), [faulty, found("idle", "io")])}
+    assert findings.keys() == {"faulty", "check-failed", "idle"}
+    failure = findings["check-failed"]
+    assert (failure.subject, failure.severity) == ("faulty", severity)
+    assert "KeyError in test_diagnosis.py" in failure.what
+    assert "hunter2" not in str(failure)
+
+
 def test_an_error_carries_its_remedy_as_data():
     error = ClusterkitError("no", next_step=Setup(option=("--cluster", "my lab")).run("host drain", "h4"))
     assert error.remedy.arguments == ("clusterkit", "host", "drain", "h4", "--cluster", "my lab")
