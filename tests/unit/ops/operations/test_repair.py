@@ -12,7 +12,7 @@ import pytest
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
 from clusterkit.ops.health import deployments
-from clusterkit.ops.operations.repair import brokers, forgotten, repair
+from clusterkit.ops.operations.repair import brokers, lost_actions, repair
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.state import audit, lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -199,7 +199,7 @@ def log(cluster, command, verb="", subject="", **fields):
 
 
 def repeats(cluster):
-    commands = forgotten.commands(cluster)
+    commands = lost_actions.commands(cluster)
     for command in commands:
         parse(shlex.split(command)[1:], complete=True)
     return [command.removeprefix("clusterkit ").removesuffix(" --cluster test") for command in commands]

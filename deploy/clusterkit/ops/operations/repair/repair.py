@@ -13,7 +13,7 @@ lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.health import checks
-from clusterkit.ops.operations.repair import brokers, forgotten, store
+from clusterkit.ops.operations.repair import brokers, lost_actions, store
 from clusterkit.ops.remote import actions, reachability, session
 from clusterkit.ops.state import lock
 from clusterkit.runtime.contract import actions as contract
@@ -86,7 +86,7 @@ def repair(  # noqa: PLR0913 - options by name
         outcome = run(lambda: _diagnose(cluster), confirm, accept_loss=accept_loss)
         if any(map(store.has_lost_data, outcome.repaired)):
             session.merge_page_actions(cluster)
-            outcome = replace(outcome, repeat=tuple(forgotten.commands(cluster)))
+            outcome = replace(outcome, repeat=tuple(lost_actions.commands(cluster)))
         entry.conclude(outcome.result)  # the operator may interrupt the wait
         on_steps(outcome)  # before any wait, because a queue that has lost its pause is running tasks
         if not outcome.errors and not outcome.remaining:
