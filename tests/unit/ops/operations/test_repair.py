@@ -59,12 +59,12 @@ def hosts(monkeypatch):
     fake = Mock(answers={}, actions=[])
     monkeypatch.setattr(brokers, "_evaluate", evaluate)
     monkeypatch.setattr(brokers, "_SETTLE_TIMEOUT", 0)
-    monkeypatch.setattr(repair, "REPAIRS", (brokers.diagnose,))
+    monkeypatch.setattr(repair, "REPAIRS", (brokers.plan,))
     return fake
 
 
 def run(cluster, *, accept_loss=False):
-    return repair.run(lambda: brokers.diagnose(cluster), lambda _: None, accept_loss=accept_loss)
+    return repair.run(lambda: brokers.plan(cluster), lambda _: None, accept_loss=accept_loss)
 
 
 @pytest.mark.parametrize(
@@ -131,9 +131,7 @@ def test_a_repair_that_starts_during_the_boot_waits_for_its_outcome(cluster, hos
 
 def test_nothing_is_forced_if_the_lost_broker_returns_during_the_confirmation(cluster, hosts):
     hosts.answers = MAJORITY
-    repair.run(
-        lambda: brokers.diagnose(cluster), lambda _: setattr(hosts, "answers", SERVING), accept_loss=False
-    )
+    repair.run(lambda: brokers.plan(cluster), lambda _: setattr(hosts, "answers", SERVING), accept_loss=False)
     assert hosts.actions == []
 
 
@@ -151,10 +149,10 @@ def test_restarts_a_broker_whose_database_has_stopped(cluster, hosts):
 
 
 def test_a_failed_step_is_not_repeated_and_does_not_stop_the_others():
-    failing = Step("first", "cause", "action", fail := Mock(side_effect=DeployError("no")))
-    other, uncovered = (Step(name, "cause", "action", Mock()) for name in ("second", "third"))
-    diagnose, confirm = Mock(side_effect=[[failing, other], [failing, uncovered], [failing]]), Mock()
-    outcome = repair.run(diagnose, confirm, accept_loss=False)
+    failing = Step(Finding("first", Manual("act")), "action", fail := Mock(side_effect=DeployError("no")))
+    other, uncovered = (Step(Finding(name, Manual("act")), "action", Mock()) for name in ("second", "third"))
+    plan, confirm = Mock(side_effect=[[failing, other], [failing, uncovered], [failing]]), Mock()
+    outcome = repair.run(plan, confirm, accept_loss=False)
     assert (outcome.repaired, outcome.remaining, fail.call_count) == ((other, uncovered), (failing,), 1)
     assert [call.args[0] for call in confirm.call_args_list] == [[failing, other], [uncovered]]
     assert outcome.to_json()["errors"] == ["no"]

@@ -13,43 +13,42 @@ from typing import Final
 lazy from collections.abc import Collection, Sequence
 
 from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.monitor import broker_phase
 from clusterkit.runtime.monitor.broker_phase import Phase, Report
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, broker_phases, diagnose
 lazy from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds for a node's answer, for the SSH session around it, and for a node to boot.
 _NODE_TIMEOUT, _SSH_TIMEOUT, _BOOT_TIMEOUT = 40, 70, 300
-#: Seconds that a diagnosis waits to see whether a starting broker gets stuck.
+#: Seconds that `plan` waits to see whether a starting broker gets stuck.
 _SETTLE_TIMEOUT: Final = 90
 _POLL_INTERVAL: Final = 2.0
-_WAITING: Final = "brokers-waiting"
-#: The ID, the cause and the advice for each phase that needs no repair.
-_HANDS_OFF: Final = frozendict(
-    {
-        Phase.BOOTING: ("broker-booting", "is starting", "wait for it"),
-        Phase.PAUSED: ("broker-paused", "has paused in a minority", "it resumes when it reaches the others"),
-        Phase.WAITING: (
-            "broker-lacks-peers",
-            "waits for the other brokers",
-            "start them, or restore the network",
-        ),
-    }
+_ENTRIES: Final = (
+    broker_phases.brokers_waiting,
+    broker_phases.broker_lacks_peers,
+    broker_phases.broker_paused,
+    broker_phases.broker_database_stopped,
+    broker_phases.broker_booting,
 )
 
 
-def diagnose(cluster: Cluster) -> list[Step]:
-    """Ask each broker about itself, and return the `steps` that follow. Wait for starting brokers."""
+def plan(cluster: Cluster) -> list[Step]:
+    """Ask each broker about itself, and return a step for each finding. Wait for starting brokers."""
     if not cluster.on_hosts:
         return []
     deadline = time.monotonic() + _SETTLE_TIMEOUT
     while True:
         reports = ask(cluster, cluster.group("brokers"))
-        is_starting = any(report.phase in {Phase.BOOTING, Phase.WAITING} for report in reports.values())
-        if not is_starting or broker_phase.waiting_majority(reports) or time.monotonic() >= deadline:
-            return steps(cluster, reports)
+        phases = {host: reports.get(host, Report()).phase for host in cluster.group("brokers")}
+        is_starting = any(phase in {Phase.BOOTING, Phase.WAITING} for phase in phases.values())
+        waiting = broker_phase.waiting_majority(reports)
+        if not is_starting or waiting or time.monotonic() >= deadline:
+            facts = Facts(setup_of(cluster), broker_phases.Phases(phases, tuple(waiting)))
+            return [_step(cluster, finding, reports) for finding in diagnose(facts, _ENTRIES)]
         time.sleep(_POLL_INTERVAL)
 
 
@@ -58,27 +57,22 @@ def ask(cluster: Cluster, hosts: Sequence[str]) -> dict[str, Report]:
     return {host: Report.parse(text) for host, text in _evaluate(cluster, hosts, broker_phase.QUERY).items()}
 
 
-def steps(cluster: Cluster, reports: dict[str, Report]) -> list[Step]:
-    """Return the repairs that the brokers' ``reports`` call for."""
+def _step(cluster: Cluster, finding: Finding, reports: dict[str, Report]) -> Step:
+    if finding.entry is broker_phases.brokers_waiting:
+        return _boot_step(cluster, finding, reports)
+    if finding.entry is broker_phases.broker_database_stopped:
+        return _restart_step(cluster, finding, reports[finding.host])
+    return Step(finding, finding.fix)
+
+
+def _boot_step(cluster: Cluster, finding: Finding, reports: dict[str, Report]) -> Step:
     waiting = broker_phase.waiting_majority(reports)
-    found = [_boot_step(cluster, reports, waiting)] if waiting else []
-    for host, report in reports.items():
-        if report.phase is Phase.DATABASE_STOPPED:
-            found.append(_restart_step(cluster, host, report))
-        elif report.phase in _HANDS_OFF and not waiting:
-            name, cause, advice = _HANDS_OFF[report.phase]
-            found.append(Step(name, f"the broker on {host} {cause}", advice))
-    return found
-
-
-def _boot_step(cluster: Cluster, reports: dict[str, Report], waiting: list[str]) -> Step:
     absent = [host for host in cluster.group("brokers") if host not in waiting]
-    cause = f"the brokers on {', '.join(waiting)} do not start, because they wait for {', '.join(absent)}"
     if alive := [host for host in absent if reports.get(host, Report()).node]:
-        return Step(_WAITING, cause, f"the broker on {alive[0]} runs: wait for it, or restore the network")
+        return Step(finding, f"the broker on {alive[0]} runs: wait for it, or restore the network")
     group = {host: reports[host] for host in waiting}
     if reports.keys() - group.keys() and min(each.uptime for each in group.values()) < broker_phase.PATIENCE:
-        return Step(_WAITING, cause, "that host is up, so its broker may start: repeat this in two minutes")
+        return Step(finding, "that host is up, so its broker may start: repeat this in two minutes")
     chosen, loss = broker_phase.last_survivor(group), ""
     if not chosen:
         chosen = max(group, key=lambda host: group[host].since)
@@ -88,17 +82,17 @@ def _boot_step(cluster: Cluster, reports: dict[str, Report], waiting: list[str])
         )
     action = f"start them with the users, queues and policies that {chosen} has; the others rejoin later"
     result = f"the brokers on {', '.join(waiting)} serve again"
-    return Step(_WAITING, cause, action, partial(_boot, cluster, chosen, waiting), loss, result)
+    return Step(finding, action, partial(_boot, cluster, chosen, waiting), loss, result)
 
 
-def _restart_step(cluster: Cluster, host: str, report: Report) -> Step:
-    name, cause = "broker-database-stopped", f"the broker on {host} runs, but its database has stopped"
+def _restart_step(cluster: Cluster, finding: Finding, report: Report) -> Step:
+    host = finding.host
     if report.disk_is_full:
-        return Step(name, cause, f"free space on the disk of {host}")
+        return Step(finding, f"free space on the disk of {host}")
     is_single = len(cluster.group("brokers")) == 1
     loss = "the queues that a full disk has damaged; see docs/howto/brokers.md" if is_single else ""
     result = f"the broker on {host} serves again"
-    return Step(name, cause, "restart it", partial(_restart, cluster, host), loss, result)
+    return Step(finding, "restart it", partial(_restart, cluster, host), loss, result)
 
 
 def _boot(cluster: Cluster, chosen: str, waiting: list[str]) -> None:

@@ -1,9 +1,9 @@
-"""Diagnose, confirm, act, and diagnose again.
+"""Plan the repairs, confirm them, act, and plan again.
 
 `cluster up` cannot do this job: it needs a build, a current clone and every server's host, and it would
 deploy unrelated edits in the middle of an incident.
 
-The status has the last word, because the repairs know only the faults that they can end.
+The status decides the exit code, because the repairs look only at the brokers and the result store.
 """
 
 import time
@@ -21,9 +21,9 @@ from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from clusterkit.runtime.monitor.catalogue.model import Area, Severity
 from clusterkit.runtime.util.plurals import counted
 lazy from clusterkit.ops.inventory.model import Cluster
-lazy from clusterkit.ops.operations.repair.step import Diagnose, Step
+lazy from clusterkit.ops.operations.repair.step import Plan, Step
 
-REPAIRS: Final[tuple[Diagnose, ...]] = (brokers.diagnose, store.diagnose)
+REPAIRS: Final[tuple[Plan, ...]] = (brokers.plan, store.plan)
 #: Seconds for the other services to reconnect after a repair. The scheduler is the last to be active.
 _SETTLE_TIMEOUT: Final = checks.SCHEDULER_DEADLINE
 _POLL_INTERVAL: Final = 2.0
@@ -31,7 +31,7 @@ _POLL_INTERVAL: Final = 2.0
 
 @dataclass(frozen=True)
 class Outcome:
-    """The steps that were done, those that the last diagnosis still found, and the errors of failed ones."""
+    """The steps that were done, those that the last plan still had, and the errors of failed ones."""
 
     repaired: tuple[Step, ...]
     remaining: tuple[Step, ...]
@@ -83,7 +83,7 @@ def repair(  # noqa: PLR0913 - options by name
         ClusterUnhealthyError: a fault remains, even one that no repair applies to.
     """
     with lock.cluster_lock(cluster) as entry, actions.shared(cluster, entry, "repair"):
-        outcome = run(lambda: _diagnose(cluster), confirm, accept_loss=accept_loss)
+        outcome = run(lambda: _plan(cluster), confirm, accept_loss=accept_loss)
         if any(map(store.has_lost_data, outcome.repaired)):
             session.merge_page_actions(cluster)
             outcome = replace(outcome, repeat=tuple(lost_actions.commands(cluster)))
@@ -129,14 +129,14 @@ def _problems(cluster: Cluster, timeout: float, report: Callable[[str], None]) -
         time.sleep(_POLL_INTERVAL)
 
 
-def _diagnose(cluster: Cluster) -> list[Step]:
-    return [step for diagnose in REPAIRS for step in diagnose(cluster)]
+def _plan(cluster: Cluster) -> list[Step]:
+    return [step for plan in REPAIRS for step in plan(cluster)]
 
 
 def run(
-    diagnose: Callable[[], list[Step]], confirm: Callable[[list[Step]], None], *, accept_loss: bool
+    plan: Callable[[], list[Step]], confirm: Callable[[list[Step]], None], *, accept_loss: bool
 ) -> Outcome:
-    """Do every allowed step, until a diagnosis finds no new one, because one repair can uncover the next.
+    """Do every allowed step, until ``plan`` returns no new one, because one repair can uncover the next.
 
     A failed step does not stop the others, and no step is tried twice.
     """
@@ -144,11 +144,11 @@ def run(
     errors: list[ClusterkitError] = []
     tried: set[tuple[str, str, str]] = set()
     while True:
-        found = diagnose()
-        allowed = {(step.id, step.cause, step.action): step for step in found if accept_loss or not step.loss}
+        steps = plan()
+        allowed = {(step.id, step.cause, step.action): step for step in steps if accept_loss or not step.loss}
         due = [(step, step.act) for key, step in allowed.items() if step.act and key not in tried]
         if not due:
-            return Outcome(tuple(repaired), tuple(found), tuple(errors))
+            return Outcome(tuple(repaired), tuple(steps), tuple(errors))
         confirm([step for step, _ in due])
         for step, act in due:
             tried.add((step.id, step.cause, step.action))

@@ -1,22 +1,22 @@
 """The interface between `clusterkit repair` and each of its repairs.
 
-A repair is a function of the type `Diagnose`, listed in `repair.REPAIRS`. It runs under the cluster's lock,
-reaches the hosts only through SSH, changes nothing, and treats a host that does not answer as unknown.
+A repair is a function of the type `Plan`, listed in `repair.REPAIRS`. It collects facts, lets the catalogue
+of problems diagnose them, and returns a step for each finding. It runs under the cluster's lock, reaches the
+hosts only through SSH, changes nothing, and treats a host that does not answer as unknown.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.runtime.monitor.catalogue import Finding
 
 
 @dataclass(frozen=True)
 class Step:
-    """A fault that a repair has found, and what it would do about it."""
+    """A finding of the catalogue, and what `repair` would do about it."""
 
-    id: str
-    """The ID of the fault in the catalogue of problems."""
-    cause: str
+    finding: Finding
     action: str
     """What ``act`` does. Without ``act``: why the command does nothing, and what the operator can do."""
     act: Callable[[], None] | None = None
@@ -29,10 +29,20 @@ class Step:
     result: str = ""
     """What is true once ``act`` has succeeded."""
 
+    @property
+    def id(self) -> str:
+        """The finding's ID."""
+        return self.finding.id
+
+    @property
+    def cause(self) -> str:
+        """What the finding says is wrong."""
+        return self.finding.what
+
     def to_json(self) -> dict[str, str]:
         """Return the texts as a JSON-serialisable dict."""
         return {"id": self.id, "cause": self.cause, "action": self.action, "loss": self.loss}
 
 
-#: Returns the faults of one kind that a cluster has now: none if it is healthy.
-type Diagnose = Callable[[Cluster], list[Step]]
+#: Returns the steps for one kind of server: none if those servers are healthy.
+type Plan = Callable[[Cluster], list[Step]]

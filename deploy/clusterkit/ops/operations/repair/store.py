@@ -7,13 +7,21 @@ from typing import Final
 lazy from collections.abc import Callable
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.config.problem_setup import setup_of
 from clusterkit.ops.config.roles import valkey
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.stores import StoreServers, find_damage
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.remote import playbook, session
-from clusterkit.runtime.monitor.catalogue import store_servers
-from clusterkit.runtime.monitor.catalogue.store_servers import Recovery, StoreDamage, Stores
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
+from clusterkit.runtime.monitor.catalogue.store_servers import (
+    DAMAGE_GUIDE,
+    Recovery,
+    StoreDamage,
+    Stores,
+    store_damaged,
+    store_master_lost,
+)
 from clusterkit.runtime.monitor.store_election import PROMOTABLE, Election, Phase, RefusedError, newest
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -23,35 +31,45 @@ _WAIT: Final = 180.0
 _INTERVAL: Final = 1.0
 #: Damage that `valkey-check-aof` can cut off, in the words of the server's log.
 _CUTTABLE: Final = re.compile(r"(?:Bad file format|Unexpected end of file) .* (\w[\w.-]*\.incr\.aof)")
-#: In the name of the folder for damaged files. It is constant, because a step is known by its text.
+#: The time in the name of the folder for damaged files. `repair.run` recognises a step that it has tried by
+#: its text, which includes that name, so the time must not change while the command runs.
 _STARTED: Final = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
 _DATA: Final = "results, revokes, pauses, jobs and changes to the schedule"
 
 
-def diagnose(cluster: Cluster) -> list[Step]:
+def plan(cluster: Cluster) -> list[Step]:
     """Return the step for a lost master, or else one for each store with damaged files."""
     if not cluster.own_store:
         return []
     servers = StoreServers(cluster)
     stores = servers.ask()
     election = stores.election
-    if election and election.winner:
-        return [_promotion(cluster, servers, stores, election)]
-    damage = _damage(cluster, stores)
+    # A promotion comes first, because a damaged store can then copy the new master.
+    damage = StoreDamage({}) if election and election.winner else _damage(cluster, stores)
+    steps = []
+    for finding in diagnose(Facts(setup_of(cluster), stores, damage), (store_master_lost, store_damaged)):
+        if finding.entry is store_damaged:
+            if finding.host in _recovered_first(stores, damage):
+                steps.append(_recovery(cluster, servers, stores, damage, finding))
+        elif finding.entry is store_master_lost and election:
+            steps.append(_promotion(cluster, servers, stores, election, finding))
+        else:
+            steps.append(Step(finding, finding.fix))
+    return [step for step in steps if step.act] or steps
+
+
+def _recovered_first(stores: Stores, damage: StoreDamage) -> list[str]:
+    """Return the damaged hosts to recover now. Without a master, that is one host, which the others copy."""
     hosts = list(damage.by_host)
-    if damage.recovery(stores) is Recovery.FROM_OWN_FILES:
-        # The others then copy this one. The last master has the most data.
-        latest = newest(stores.sentinels)
-        hosts = [max(hosts, key=lambda host: bool(latest and stores.host_of(latest.master) == host))]
-    steps = [_recovery(cluster, servers, stores, damage, host) for host in hosts]
-    if election and not any(step.act for step in steps):
-        steps.insert(0, _promotion(cluster, servers, stores, election))
-    return steps
+    if damage.recovery(stores) is not Recovery.FROM_OWN_FILES:
+        return hosts
+    latest = newest(stores.sentinels)  # the last master has the most data
+    return [max(hosts, key=lambda host: bool(latest and stores.host_of(latest.master) == host))]
 
 
 def has_lost_data(step: Step) -> bool:
     """Return whether the completed ``step`` may have cost the result store confirmed data."""
-    return bool(step.loss) and step.id in {store_servers.store_damaged.id, store_servers.store_master_lost.id}
+    return bool(step.loss) and step.id in {store_damaged.id, store_master_lost.id}
 
 
 def _damage(cluster: Cluster, stores: Stores) -> StoreDamage:
@@ -60,22 +78,23 @@ def _damage(cluster: Cluster, stores: Stores) -> StoreDamage:
     return find_damage(cluster, stores, checks.services(cluster))
 
 
-def _promotion(cluster: Cluster, servers: StoreServers, stores: Stores, election: Election) -> Step:
-    problem, cause = store_servers.store_master_lost.id, store_servers.describe_loss(stores, election)
+def _promotion(
+    cluster: Cluster, servers: StoreServers, stores: Stores, election: Election, finding: Finding
+) -> Step:
     if not election.winner:
-        return Step(problem, cause, f"no replica can be promoted yet: {election.doubt}")
+        return Step(finding, f"no replica can be promoted yet: {election.doubt}")
     winner, master = stores.host_of(election.winner), stores.host_of(election.master)
     act = partial(_promote, cluster, servers, election)
     result = "the result store has a master again"
     if not election.doubt:
         action = f"promote the replica on {winner}, which has every confirmed write"
-        return Step(problem, cause, action, act, result=result)
+        return Step(finding, action, act, result=result)
     loss = (
         f"the {_DATA} that {winner} lacks. No replica is known to have all of them ({election.doubt})."
         f" If the store on {master} can return, starting it loses nothing"
     )
     action = f"promote the replica on {winner}, the furthest that is known"
-    return Step(problem, cause, action, act, loss, result)
+    return Step(finding, action, act, loss, result)
 
 
 def _promote(cluster: Cluster, servers: StoreServers, election: Election) -> None:
@@ -106,15 +125,15 @@ def _accepts_writes(stores: Stores) -> bool:
 
 
 def _recovery(
-    cluster: Cluster, servers: StoreServers, stores: Stores, damage: StoreDamage, host: str
+    cluster: Cluster, servers: StoreServers, stores: Stores, damage: StoreDamage, finding: Finding
 ) -> Step:
+    host = finding.host
     line, recovery = damage.by_host[host], damage.recovery(stores)
-    problem, cause = store_servers.store_damaged.id, store_servers.describe_damage(host, line)
     if recovery is Recovery.NOT_YET:
         reason = (
             "its files stay until another host is the master, because an empty master erases its replicas"
         )
-        return Step(problem, cause, f"{reason} ({store_servers.DAMAGE_GUIDE})")
+        return Step(finding, f"{reason} ({DAMAGE_GUIDE})")
     cuttable = _CUTTABLE.fullmatch(line) if recovery is Recovery.FROM_OWN_FILES else None
     cut = cuttable[1] if cuttable else ""
     kept = f"{cluster.home}/valkey/appendonlydir.damaged-{_STARTED}{cut and '-'}{cut}"
@@ -123,14 +142,14 @@ def _recovery(
     action = f"keep the damaged files in {kept} on {host}, and start the store"
     result = f"the result store on {host} serves again"
     if recovery is Recovery.FROM_MASTER:
-        return Step(problem, cause, f"{action} with a copy of the master's data", act, result=result)
+        return Step(finding, f"{action} with a copy of the master's data", act, result=result)
     if cuttable:
         action, loss = f"{action} with the data before the damage", f"the {_DATA} after the damage"
     else:
         action, loss = f"{action} without data. Then run `{cluster.command('up')}`", f"all {_DATA}"
     if silent := [other for other in stores.by_host if other not in damage.by_host]:
         loss += f". The store on {' and '.join(silent)} may have them, and loses them if it returns later"
-    return Step(problem, cause, action, act, f"{loss}. Queued tasks are not affected", result)
+    return Step(finding, action, act, f"{loss}. Queued tasks are not affected", result)
 
 
 def _recover(

@@ -21,9 +21,11 @@ _ALERTS: Final = (alerts.BROKER_MISSING,)
 
 @dataclass(frozen=True)
 class Phases:
-    """Broker host -> the phase that its healer has last recorded."""
+    """Broker host -> the phase that its healer has last recorded, or that the broker has just reported."""
 
     by_host: dict[str, Phase]
+    waiting_majority: tuple[str, ...] | None = None
+    """The hosts of `broker_phase.waiting_majority`; None if the brokers were not asked for their peers."""
 
 
 def _hosts_in(facts: Facts, phase: Phase) -> list[str]:
@@ -35,10 +37,6 @@ def _hosts_in(facts: Facts, phase: Phase) -> list[str]:
     return [host for host, own in facts[Phases].by_host.items() if own == phase and host not in running]
 
 
-def _is_majority(facts: Facts, hosts: list[str]) -> bool:
-    return 2 * len(hosts) > len(facts[Phases].by_host)
-
-
 def _about(facts: Facts, host: str, what: str, remedy: Heals | Manual) -> Finding:
     # One node explains an unreachable cluster only if no other says that it serves.
     affects = () if Phase.SERVING in facts[Phases].by_host.values() else ("brokers",)
@@ -48,9 +46,16 @@ def _about(facts: Facts, host: str, what: str, remedy: Heals | Manual) -> Findin
 @entry(Area.BROKER, Repair, explains=_SYMPTOMS, alerts=_ALERTS)
 def brokers_waiting(facts: Facts) -> Iterator[Finding]:
     """A majority of the brokers has restarted, and waits for a broker that has not returned."""
-    waiting = _hosts_in(facts, Phase.WAITING)
-    absent = [host for host, phase in facts[Phases].by_host.items() if phase == Phase.UNKNOWN]
-    if _is_majority(facts, waiting) and absent:
+    phases = facts[Phases]
+    if phases.waiting_majority is None:
+        waiting = _hosts_in(facts, Phase.WAITING)
+        absent = [host for host, phase in phases.by_host.items() if phase == Phase.UNKNOWN]
+        is_blocked = bool(absent) and 2 * len(waiting) > len(phases.by_host)
+    else:
+        waiting = list(phases.waiting_majority)
+        absent = [host for host in phases.by_host if host not in waiting] or ["a former member"]
+        is_blocked = bool(waiting)
+    if is_blocked:
         yield Finding(
             f"the brokers on {', '.join(waiting)} do not start, because they wait for {', '.join(absent)}",
             facts.setup.repair("--yes").worded(f"start {', '.join(absent)}, or run"),

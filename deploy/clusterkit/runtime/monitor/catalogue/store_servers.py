@@ -97,7 +97,7 @@ class StoreDamage:
         return Recovery.NOT_YET
 
 
-def describe_loss(stores: Stores, election: Election) -> str:
+def _describe_loss(stores: Stores, election: Election) -> str:
     """Return the sentence about a lost master, with the position of each replica."""
     replicas = ", ".join(
         f"{host} is at {store.position or 'an unknown position'}"
@@ -108,11 +108,6 @@ def describe_loss(stores: Stores, election: Election) -> str:
         f"the result store's master on {stores.host_of(election.master)} is lost, and Sentinel promotes no"
         f" replica that has restarted since{f' ({replicas})' if replicas else ''}"
     )
-
-
-def describe_damage(host: str, line: str) -> str:
-    """Return the sentence about the store on ``host``, which has logged ``line``."""
-    return f"the result store on {host} cannot start, because a file is damaged ({line})"
 
 
 @entry(Area.STORE, Repair, Manual, explains=("store-unreachable",), alerts=(alerts.SOURCE_MISSING,))
@@ -128,7 +123,7 @@ def store_master_lost(facts: Facts) -> Iterator[Finding]:
         if election.winner:
             advice += f", or accept the loss with `{facts.setup.repair('--accept-loss').command}`"
         remedy = Manual(f"{advice} ({_LOST_GUIDE})", _LOST_GUIDE)
-    yield Finding(describe_loss(stores, election), remedy, "results")
+    yield Finding(_describe_loss(stores, election), remedy, "results")
 
 
 @entry(
@@ -144,7 +139,8 @@ def store_damaged(facts: Facts) -> Iterator[Finding]:
     recovery = damage.recovery(facts[Stores])
     for host, line in damage.by_host.items():
         remedy = _damage_remedy(facts, host, recovery)
-        yield Finding(describe_damage(host, line), remedy, f"valkey@{host}", host=host, affects=_STORE)
+        what = f"the result store on {host} cannot start, because a file is damaged ({line})"
+        yield Finding(what, remedy, f"valkey@{host}", host=host, affects=_STORE)
 
 
 def _damage_remedy(facts: Facts, host: str, recovery: Recovery) -> Remedy:

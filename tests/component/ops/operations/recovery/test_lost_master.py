@@ -58,7 +58,7 @@ def first_finding(hosts, stores):
 
 @pytest.mark.parametrize(("behind", "ahead"), [("h2", "h3"), ("h3", "h2")])
 def test_repair_promotes_the_replica_with_every_confirmed_write(hosts, behind, ahead):
-    assert repair.diagnose(hosts.cluster) == []
+    assert repair.plan(hosts.cluster) == []
     leave_behind(hosts, behind)
     hosts.cut(*hosts.names)
     stores = election_after_boot(hosts, "h2", "h3")
@@ -66,13 +66,13 @@ def test_repair_promotes_the_replica_with_every_confirmed_write(hosts, behind, a
     finding = first_finding(hosts, stores)
     assert (finding.id, type(finding.remedy)) == ("store-master-lost", Repair)
 
-    (step,) = wait_until("the diagnosis", lambda: repair.diagnose(hosts.cluster))
+    (step,) = wait_until("the diagnosis", lambda: repair.plan(hosts.cluster))
     assert (step.id, step.loss) == (finding.id, "")
     step.act()
     assert hosts.lost(hosts.settle("h2", "h3")) == []
     hosts.confirm(1)
     step.act()
-    assert repair.diagnose(hosts.cluster) == []
+    assert repair.plan(hosts.cluster) == []
     hosts.boot("h1", down_after_ms=NEVER)
     hosts.settle(*hosts.names)
     assert [hosts.lost(host) for host in hosts.names] == [[], [], []]
@@ -117,7 +117,7 @@ def test_a_write_that_a_replica_confirmed_before_it_saved_its_data_needs_consent
         hosts.edit(host, "watchdog.json", str(NEVER), "0")
     for log in (hosts.folder(host) / "server.log" for host in ("h2", "h3")):
         wait_until("the host refuses", lambda log=log: "no replica is known to have" in log.read_text())
-    (step,) = wait_until("the diagnosis", lambda: repair.diagnose(hosts.cluster))
+    (step,) = wait_until("the diagnosis", lambda: repair.plan(hosts.cluster))
     assert "127.0.0.3 had not saved a full synchronization" in step.loss
     step.act()
     assert len(hosts.lost(hosts.settle("h2", "h3"))) == 20
@@ -136,7 +136,7 @@ def test_a_master_that_is_alive_causes_no_action(hosts):
 
     stores = wait_until("the Sentinels call the master down", master_is_called_down)
     assert [stores.by_host[host].priority for host in ("h2", "h3")] == [0, 0]
-    assert repair.diagnose(hosts.cluster) == []
+    assert repair.plan(hosts.cluster) == []
     silent = replace(stores.by_host["h1"], phase=Phase.SILENT, master=None, priority=None)
     assert replace(stores, by_host=stores.by_host | {"h1": silent}).election, "only its answer prevents it"
 
