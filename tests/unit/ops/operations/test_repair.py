@@ -15,7 +15,7 @@ from clusterkit.ops.health import deployments
 from clusterkit.ops.operations.repair import brokers, lost_actions, repair
 from clusterkit.ops.operations.repair.step import Step
 from clusterkit.ops.state import audit, lock
-from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, InterruptedByUserError
 from clusterkit.runtime.monitor.broker_phase import FORCE_LOAD, QUERY, RESTART
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Finding
 from clusterkit.runtime.remedies import Manual
@@ -64,7 +64,7 @@ def hosts(monkeypatch):
 
 
 def run(cluster, *, accept_loss=False):
-    return repair.run(lambda: brokers.plan(cluster), lambda _: None, accept_loss=accept_loss)
+    return [*repair.run(lambda: brokers.plan(cluster), lambda _: None, accept_loss=accept_loss)][-1]
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_a_boot_without_proof_needs_the_operator_to_accept_a_loss(cluster, hosts
     assert hosts.actions == []
     repair.repair(cluster, Mock(), Mock(), accept_loss=True)
     assert hosts.actions == [("h2", FORCE_LOAD)]
-    assert [(entry.outcome, entry.hosts) for entry in audit.entries(cluster, 2)] == [
+    assert [(entry.outcome, entry.hosts) for entry in audit.entries(cluster, 0)] == [
         ("failed", []),
         ("ok", ["h2"]),
     ]
@@ -131,7 +131,7 @@ def test_a_repair_that_starts_during_the_boot_waits_for_its_outcome(cluster, hos
 
 def test_nothing_is_forced_if_the_lost_broker_returns_during_the_confirmation(cluster, hosts):
     hosts.answers = MAJORITY
-    repair.run(lambda: brokers.plan(cluster), lambda _: setattr(hosts, "answers", SERVING), accept_loss=False)
+    repair.repair(cluster, lambda _: setattr(hosts, "answers", SERVING), Mock())
     assert hosts.actions == []
 
 
@@ -152,7 +152,7 @@ def test_a_failed_step_is_not_repeated_and_does_not_stop_the_others():
     failing = Step(Finding("first", Manual("act")), "action", fail := Mock(side_effect=DeployError("no")))
     other, uncovered = (Step(Finding(name, Manual("act")), "action", Mock()) for name in ("second", "third"))
     plan, confirm = Mock(side_effect=[[failing, other], [failing, uncovered], [failing]]), Mock()
-    outcome = repair.run(plan, confirm, accept_loss=False)
+    *_, outcome = repair.run(plan, confirm, accept_loss=False)
     assert (outcome.repaired, outcome.remaining, fail.call_count) == ((other, uncovered), (failing,), 1)
     assert [call.args[0] for call in confirm.call_args_list] == [[failing, other], [uncovered]]
     assert outcome.to_json()["errors"] == ["no"]
@@ -238,3 +238,40 @@ def test_an_old_revoke_matters_only_while_a_queue_is_paused(cluster):
     assert repeats(cluster) == []
     log(cluster, "queue pause io --reason why", "pause", "io", days=29)
     assert repeats(cluster) == ["queue pause io --reason why", "task revoke a1 --yes"]
+
+
+@pytest.mark.parametrize(
+    ("failure", "answers"),
+    [
+        (ClusterUnhealthyError("no master after 180 s"), [None, None]),
+        (KeyboardInterrupt(), [None]),
+        (None, [None, InterruptedByUserError("declined")]),
+    ],
+    ids=["the wait times out", "Ctrl-C", "the next step is declined"],
+)
+def test_records_a_possible_loss_first_and_lists_it_until_a_repair_succeeds(
+    cluster, monkeypatch, failure, answers
+):
+    def promote():
+        (entry,) = audit.entries(cluster, 1)
+        assert (entry.outcome, "May have lost: the pauses." in entry.message) == ("started", True)
+        if failure:
+            raise failure
+
+    def listed():
+        return [command.split()[1:4] for command in on_steps.call_args.args[0].repeat or ()]
+
+    log(cluster, "queue pause io --reason why", "pause", "io")
+    (finding,) = status("store-master-lost").findings
+    plans = [[Step(finding, "promote", promote, "the pauses")], [Step(finding, "other", Mock())]]
+    monkeypatch.setattr(repair, "REPAIRS", (lambda _: plans.pop(0) if plans else [],))
+    on_steps = Mock()
+    with pytest.raises((ClusterUnhealthyError, InterruptedByUserError, KeyboardInterrupt)):
+        repair.repair(cluster, Mock(side_effect=answers), Mock(), accept_loss=True, on_steps=on_steps)
+    assert listed() == [["queue", "pause", "io"]]
+    assert "May have lost: the pauses." in audit.entries(cluster, 1)[0].message
+
+    plans.clear()
+    for expected in ([["queue", "pause", "io"]], []):
+        repair.repair(cluster, Mock(), Mock(), on_steps=on_steps)
+        assert listed() == expected

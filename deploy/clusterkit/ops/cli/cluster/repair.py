@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr
+from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, print_warnings, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed, require_named
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -45,6 +45,9 @@ def repair(
     def show_steps(outcome: Outcome) -> None:
         if not as_json:
             _show_steps(outcome, loaded.command("task search --state revoked"))
+        elif outcome.repeat:  # an interrupted repair prints no JSON
+            commands = "; ".join(map(readable, outcome.repeat))
+            print_warnings(f"the store may have lost pauses and revokes; repeat them with: {commands}")
 
     def show(outcome: Outcome) -> None:
         _show(outcome, as_json=as_json)

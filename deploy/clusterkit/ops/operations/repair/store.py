@@ -67,8 +67,8 @@ def _recovered_first(stores: Stores, damage: StoreDamage) -> list[str]:
     return [max(hosts, key=lambda host: bool(latest and stores.host_of(latest.master) == host))]
 
 
-def has_lost_data(step: Step) -> bool:
-    """Return whether the completed ``step`` may have cost the result store confirmed data."""
+def may_lose_data(step: Step) -> bool:
+    """Return whether ``step`` may cost the result store confirmed data."""
     return bool(step.loss) and step.id in {store_damaged.id, store_master_lost.id}
 
 
