@@ -141,7 +141,13 @@ def clock_wrong(facts: Facts) -> Iterator[Finding]:
     for host, offset in facts[Clocks].offsets.items():
         if abs(offset) > CLOCK_TOLERANCE:
             what = f"the clock of {host} is {abs(offset)} s {'ahead' if offset > 0 else 'behind'}"
-            yield Finding(what, advice, host)
+            if offset > 0 and host in facts.setup.group("brokers"):
+                warning = (
+                    "Setting a broker's clock back holds up delayed tasks, so then check the status again"
+                )
+                yield Finding(what, Manual(f"{advice}. {warning}"), host)
+            else:
+                yield Finding(what, advice, host)
 
 
 def node_of(service: ServiceStatus) -> str:

@@ -53,6 +53,13 @@ class HeldMessages:
     by_queue: dict[str, int]
 
 
+@dataclass(frozen=True)
+class OverdueDelays:
+    """Delay queue that has kept a message for longer than its TTL -> the number of its messages."""
+
+    by_queue: dict[str, int]
+
+
 @entry(Area.QUEUES, Run, explains=("dead-letters-blocked", "node-differs"), no_alert=_BY_HAND)
 def queue_missing(facts: Facts) -> Iterator[Finding]:
     """A queue of the inventory does not exist."""
@@ -157,6 +164,19 @@ def delays_stopped(facts: Facts) -> Iterator[Finding]:
     if stopped:
         what = f"{counted(sum(stopped.values()), 'delayed task')} cannot leave {list_names([*stopped])}"
         yield Finding(what, facts.setup.restart_broker(when="to restart its forwarding, "), "brokers")
+
+
+@entry(Area.QUEUES, Manual, no_alert="Only the status can check it.", blocks=False)
+def delays_overdue(facts: Facts) -> Iterator[Finding]:
+    """A delay queue of up to 8 s keeps its tasks too long, as after a broker's clock was set back."""
+    if overdue := facts[OverdueDelays].by_queue:
+        what = (
+            f"{counted(sum(overdue.values()), 'delayed task waits', 'delayed tasks wait')} behind an overdue"
+            f" one in {list_names([*overdue])}, as after a broker's clock was set back"
+        )
+        dump = facts.setup.run("queue dump", "celery.delayed", "delayed.jsonl")
+        load = facts.setup.run("queue load", "delayed.jsonl")
+        yield Finding(what, Manual(f"to release them, run `{dump}`, then `{load}`"), "brokers")
 
 
 @entry(Area.QUEUES, Manual, alerts=(_DEAD_LETTERS_BLOCKED,), is_symptom=True)

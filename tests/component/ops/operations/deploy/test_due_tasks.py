@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import amqp
@@ -11,14 +13,14 @@ import pytest
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
-from clusterkit.ops.health import facts, status
+from clusterkit.ops.health import delays, facts, status
 from clusterkit.ops.health.models import Hosts
-from clusterkit.ops.queues import removal
+from clusterkit.ops.queues import dump, removal
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import definitions, management, session
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
-from clusterkit.runtime.monitor.catalogue.model import flatten
+from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
 from clusterkit.runtime.monitor.queues import statistics
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
@@ -138,3 +140,36 @@ def test_removing_a_deleted_queue_redirects_its_due_tasks(live: LiveCluster) -> 
         for key in ("io", "#.io"):
             channel.queue_unbind("default", EXCHANGE, key)
     live.declare()
+
+
+def test_names_and_releases_the_tasks_of_an_overdue_delay_queue(
+    live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delays, "_MARGIN", 0.5)
+    name, broker, app = "celery_delayed_0", live.administrator(), live.producer()
+    (route, *_) = (
+        each
+        for each in broker.declared()["bindings"]
+        if each["destination"] == name and each["source"] == DELAY_ENTRY
+    )
+    steady = replace(broker.queues()[name], samples=statistics.Samples(ready=(1,) * 13))
+    state = facts.ClusterState(live.model, 0, Hosts(()), queues={name: steady})
+    on_time = app.send_task("any.task", countdown=1).id
+    assert diagnose(Facts(delays.observe(state))) == []
+    assert ids(live, "default", 1) == [on_time]
+
+    with connected(live.model) as connection, connection.channel() as channel:
+        # A longer TTL gives a message the expiry time that a clock which is an hour ahead would give it.
+        channel.queue_delete(name)
+        arguments = {"x-queue-type": "quorum", "x-message-ttl": 3_600_000}
+        channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
+        channel.queue_bind(name, DELAY_ENTRY, route["routing_key"])
+        late = app.send_task("any.task", countdown=1).id
+        (finding,) = diagnose(Facts(delays.observe(state)))
+        assert finding.id == "delays-overdue"
+        assert "queue dump celery.delayed delayed.jsonl" in finding.fix
+        assert dump.dump(live.model, dump.DELAYED, tmp_path / "delayed.jsonl", print) == 1
+        channel.queue_delete(name)
+    live.declare()
+    dump.load(live.model, tmp_path / "delayed.jsonl", "", print)
+    assert ids(live, "default", 1) == [late]
