@@ -10,6 +10,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 lazy from collections.abc import Iterable
 
@@ -31,6 +32,8 @@ _TIMEOUT: Final = 3.0
 #: The same for a renewal, which must not miss the certificate of a busy server.
 _RENEWAL_TIMEOUT: Final = 30.0
 _MAX_THREADS: Final = 32
+#: A timeout is not among them, because a busy server or the network may cause it.
+_HANDSHAKE_ERRORS: Final = (ssl.SSLError, ConnectionResetError)
 _DAY: Final = timedelta(days=1)
 
 
@@ -44,6 +47,8 @@ class ServedCertificate:
     trusted: bool = True
     """Whether the issuer is one of the cluster's CAs."""
     error: str = ""
+    handshake_fails: bool = False
+    """Whether the server has twice accepted the connection, and then ended the TLS handshake."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +80,8 @@ class Certificates:
             self._names(certificate for certificate in self.served if certificate.expiry == expiry): expiry
             for expiry in sorted({certificate.expiry for certificate in self.served if certificate.expiry})
         }
-        return Expiries(self.now, RENEW_BEFORE, self.ca_expiry, served, self._names(self.untrusted()))
+        failed = tuple((each.host, each.server, each.error) for each in self.served if each.handshake_fails)
+        return Expiries(self.now, RENEW_BEFORE, self.ca_expiry, served, self._names(self.untrusted()), failed)
 
     def _names(self, certificates: Iterable[ServedCertificate]) -> str:
         servers = defaultdict(list)
@@ -225,10 +231,15 @@ def _query(
     cluster: Cluster, server: Server, cas: list[x509.Certificate], timeout: float
 ) -> ServedCertificate:
     host, name, port = server
+    fetch = partial(_presented, cluster.listen_address(host), port, timeout)
     try:
-        certificate = _presented(cluster.listen_address(host), port, timeout)
-    except OSError as error:  # includes ssl.SSLError
-        return ServedCertificate(host, name, error=error.strerror or str(error))
+        try:
+            certificate = fetch()
+        except _HANDSHAKE_ERRORS:  # a server that is just stopping causes these once
+            certificate = fetch()
+    except OSError as error:
+        text, fails = error.strerror or str(error), isinstance(error, _HANDSHAKE_ERRORS)
+        return ServedCertificate(host, name, error=text, handshake_fails=fails)
     trusted = not cas or any(_issued(certificate, ca) for ca in cas)
     return ServedCertificate(host, name, certificate.not_valid_after_utc, trusted)
 

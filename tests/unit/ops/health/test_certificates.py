@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import socket
+import socketserver
 import ssl
 import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 import pytest
@@ -21,6 +23,7 @@ from clusterkit.ops.state.credentials import pki
 from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE, Identity, Pki
 from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE
 from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
+from clusterkit.runtime.monitor.catalogue.observations import Services, ServiceStatus
 from clusterkit.runtime.monitor.catalogue.setup import Setup
 from tests.support.inputs import vaults
 
@@ -89,6 +92,23 @@ def test_advises_rotating_an_expiring_ca() -> None:
 def test_reports_certificate_from_an_untrusted_ca() -> None:
     (problem,) = map(str, problems(found(ServedCertificate("h2", "amqp", NOW + 300 * DAY, trusted=False))))
     assert problem == f"h2 presents a certificate from an untrusted CA: {ROTATE}"
+
+
+def test_reports_a_running_server_that_ends_each_handshake_but_no_slow_or_closed_one() -> None:
+    def findings(port: int, state: str = "running", timeout: float = 30) -> list[tuple[str, str]]:
+        cluster = SimpleNamespace(listen_address=lambda _: "127.0.0.1")
+        served = found(certificates._query(cluster, ("h1", "amqp", port), [], timeout))
+        facts = Facts(served.observed(), Services((ServiceStatus("h1", "rabbitmq", state, 1, 1),)))
+        return [(finding.id, finding.subject) for finding in diagnose(facts)]
+
+    with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
+        port = server.server_address[1]
+        assert findings(port, timeout=0.05) == []
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        assert findings(port) == [("handshake-fails", "rabbitmq@h1")]
+        assert findings(port, "stopped") == [("service-down", "rabbitmq@h1")]
+        server.shutdown()
+    assert findings(port) == []
 
 
 def test_summary_has_earliest_expiry_and_unreachable_servers() -> None:

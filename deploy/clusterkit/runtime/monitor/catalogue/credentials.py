@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.observations import Services
 from clusterkit.runtime.remedies import Manual, Run
 
 if TYPE_CHECKING:
@@ -16,6 +17,13 @@ if TYPE_CHECKING:
     from clusterkit.runtime.monitor.catalogue.model import Facts
 
 _UNREACHABLE: Final = ("broker-unreachable", "store-unreachable", "node-silent", "service-not-working")
+#: A TLS server -> its service. Flower's proxy has a check of its own.
+_SERVICES: Final = {
+    "amqp": "rabbitmq",
+    "management": "rabbitmq",
+    "results": "valkey",
+    "sentinel": "valkey-sentinel",
+}
 
 
 @dataclass(frozen=True)
@@ -29,6 +37,8 @@ class Expiries:
     """By the names of the servers that share it, such as "h1, h2 (amqp)"."""
     untrusted: str
     """The names of the servers whose issuer is not one of the cluster's CAs."""
+    failed_handshakes: tuple[tuple[str, str, str], ...] = ()
+    """The host, name and error of each server that accepts a connection, but no TLS handshake."""
 
     def is_due(self, expiry: datetime | None) -> bool:
         """Return whether ``expiry`` is known, and near."""
@@ -83,6 +93,21 @@ def certificate_untrusted(facts: Facts) -> Iterator[Finding]:
     if names := facts[Expiries].untrusted:
         what = f"{names} presents a certificate from an untrusted CA"
         yield Finding(what, _renewal(facts), "certificates", affects=ALL)
+
+
+@entry(Area.SERVICES, Manual, no_alert="Only the status checks it.")
+def handshake_fails(facts: Facts) -> Iterator[Finding]:
+    """A broker or a result store runs, but cannot complete a TLS handshake."""
+    running = {(service.host, service.name) for service in facts[Services].all if service.state == "running"}
+    errors: dict[tuple[str, str], list[str]] = {}
+    for host, server, error in facts[Expiries].failed_handshakes:
+        if (key := (host, _SERVICES.get(server, ""))) in running:
+            errors.setdefault(key, []).append(f"{server}: {error}")
+    for (host, service), texts in errors.items():
+        logs = facts.setup.logs(service)
+        what = f"service {service} on {host} completes no TLS handshake ({'; '.join(texts)})"
+        advice = f"read `{logs}`; if its certificate or key is damaged, run `{_renewal(facts)}`"
+        yield Finding(what, Manual(advice), f"{service}@{host}", host)
 
 
 @entry(Area.CERTIFICATES, Manual, severity=Severity.REMARK)
