@@ -1,5 +1,5 @@
 ---
-# Reports each host's units, edited files, broker phase, suspended processes, disk usage and clock to
+# Reports each host's units, edited files, broker phase, suspended processes, disk usage, write errors and clock to
 # clusterkit.ops.health.services. Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
@@ -13,6 +13,7 @@
         grep -Hs . /run/clusterkit/*.edited;
         grep -s . /run/clusterkit-rabbitmq-heal/phase;
         grep -ls '^State:.T' /proc/[0-9]*/status;
+        LC_ALL=C touch -c {{ cluster.home }} {{ cluster.home }}/rabbitmq {{ cluster.home }}/valkey 2>&1;
         df -Pk {{ cluster.home }} /var/log /tmp;
         grep -H '^X-Clusterkit' "$@";
         systemctl --no-pager --timestamp=unix show --property=Id,ActiveState,SubState,MainPID,ActiveEnterTimestamp "$@";

@@ -5,6 +5,8 @@ The status is requested often and must be fast, so hosts run only a shell comman
 """
 
 import contextlib
+import errno
+import os
 import re
 import shutil
 import time
@@ -25,7 +27,7 @@ from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import dev_session
 from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
-from clusterkit.runtime.monitor.catalogue.hosts import Suspended
+from clusterkit.runtime.monitor.catalogue.hosts import Suspended, WriteErrors
 from clusterkit.runtime.util import host_capacity
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.remote.timings import TaskRun
@@ -48,6 +50,11 @@ _SUSPENDED: Final = re.compile(r"^/proc/(\d+)/status", re.MULTILINE)
 _STATE_T: Final = b"\nState:\tT"
 #: A line of `df -Pk`: size and free space in KiB, and the mount point.
 _DISK: Final = re.compile(r"^\S+ +(\d+) +\d+ +(\d+) +\d+% +(/[^\r\n]*)", re.MULTILINE)
+#: An error of `touch` that only a broken file system causes: the path, and the reason. The mount options are
+#: no evidence, because ext4 still lists `rw` after an error has made it read-only.
+_WRITE_ERROR: Final = re.compile(
+    r"^touch: .*'(/.*)': (Read-only file system|Input/output error)", re.MULTILINE
+)
 #: What ssh and Ansible report when a host accepted the connection and then took too long.
 _SLOW: Final = re.compile(r"timed out during banner exchange|waiting for privilege escalation")
 #: The slot mark of a replaced service (clusterkit_slots.py), and its possible states after it exits.
@@ -127,6 +134,13 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
         _edited(services, complete),
         observed=(
             Phases({host: _phase(complete.get(host, "")) for host in cluster.group("brokers")}),
+            WriteErrors(
+                {
+                    host: f"{error[1]}: {error[2]}"
+                    for host, text in complete.items()
+                    if (error := _WRITE_ERROR.search(text))
+                }
+            ),
             Suspended(
                 tuple((host, int(pid)) for host, text in complete.items() for pid in _SUSPENDED.findall(text))
             ),
@@ -236,8 +250,20 @@ def of_supervisor(cluster: Cluster) -> Hosts:
         full_disks={(host, str(cluster.home)): disk.free}
         if host_capacity.is_full(disk.free, disk.total)
         else {},
-        observed=(Suspended(tuple((host, each.pid) for each in services if _is_suspended(each.pid))),),
+        observed=(
+            Suspended(tuple((host, each.pid) for each in services if _is_suspended(each.pid))),
+            _write_errors(host, cluster.home),
+        ),
     )
+
+
+def _write_errors(host: str, directory: Path) -> WriteErrors:
+    try:
+        os.utime(directory)
+    except OSError as error:
+        if error.errno in {errno.EROFS, errno.EIO}:
+            return WriteErrors({host: f"{directory}: {error.strerror}"})
+    return WriteErrors({})
 
 
 def _is_suspended(pid: int) -> bool:

@@ -33,6 +33,16 @@ def test_a_phase_counts_only_while_it_is_recent(inventory, record, phase):
     assert Phases({"h1": phase}) in services.of_systemd(inventory.load(), outcome).observed
 
 
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [("Read-only file system", "disk-read-only"), ("Permission denied", "broker-database-stopped")],
+)
+def test_a_read_only_disk_is_the_cause_of_a_stopped_database(inventory, error, expected):
+    output = f"phase=1799000000 {STOPPED}\r\ntouch: setting times of '/opt/x': {error}\r\nnow=1799000009\r\n"
+    hosts = services.of_systemd(inventory.load(), Outcome({Task.QUERY_UNITS: {"h1": {"stdout": output}}}))
+    assert [finding.id for finding in diagnose(Facts(SETUP, *hosts.observed))] == [expected]
+
+
 def findings(*phases, other=None):
     return diagnose(Facts(SETUP, Phases(dict(zip(HOSTS, phases, strict=True))), other))
 

@@ -44,6 +44,13 @@ class FullDisks:
 
 
 @dataclass(frozen=True)
+class WriteErrors:
+    """Host -> the path and the error of a test write that its file system has refused."""
+
+    by_host: dict[str, str]
+
+
+@dataclass(frozen=True)
 class Clocks:
     """Host or worker node -> the seconds by which its clock is ahead of the observer's."""
 
@@ -129,6 +136,22 @@ def disk_full(facts: Facts) -> Iterator[Finding]:
         what = f"the disk of {host} is full ({path + ' has ' if path else ''}{free // 10**6} MB free)"
         affects = ("results",) if host in facts.setup.group("results") else ()
         yield Finding(what, Manual(FREE_SPACE), host, affects=affects)
+
+
+@entry(
+    Area.HOSTS,
+    Manual,
+    explains=("service-down", "broker-database-stopped", "queue-replicas-down", "store-rejects-writes"),
+    alerts=_MISSING,
+)
+def disk_read_only(facts: Facts) -> Iterator[Finding]:
+    """A host cannot write to its disk, as after an I/O error."""
+    advice = Manual(
+        "find the error with `dmesg` on the host; check or replace the disk, then restart the host"
+    )
+    for host, error in facts[WriteErrors].by_host.items():
+        affects = ("results",) if host in facts.setup.group("results") else ()
+        yield Finding(f"host {host} cannot write to its disk ({error})", advice, host, affects=affects)
 
 
 add(Entry("disk-fills", Area.HOSTS, "A disk will be full within 4 hours.", None, alerts=(alerts.DISK_FILLS,)))
