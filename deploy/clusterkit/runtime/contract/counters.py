@@ -144,6 +144,15 @@ class Stall(TypedDict):
     allowed: float  # the seconds that their `clusterkit_stalled_after` or the node's profile allows
 
 
+class Crash(TypedDict):
+    """The death of a pool process while it ran the task ``id``, ``age`` seconds ago."""
+
+    task: str
+    id: str
+    age: int
+    detail: str  # the signal, and the last memory size
+
+
 @dataclass(frozen=True)
 class Report:
     """The metrics that a worker node periodically stores. Field names are JSON keys: do not rename them."""
@@ -179,6 +188,8 @@ class Report:
     """Queue -> task name -> the slots that it occupies now."""
     direct: bool = False
     """Whether the node accepts a control command that is published to its own queue."""
+    crashes: list[Crash] = field(default_factory=list)
+    """The latest crashes of the last hour."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -7,6 +7,7 @@ import time
 from collections import Counter, defaultdict, deque
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.attempts import text
 from clusterkit.runtime.contract.counters import (
     BAD_OUTCOMES,
     KEPT,
@@ -14,6 +15,7 @@ from clusterkit.runtime.contract.counters import (
     MAX_NAMES,
     OTHER,
     Counts,
+    Crash,
     Histogram,
     Retrying,
 )
@@ -32,6 +34,8 @@ _MAX_SENDERS: Final = 10
 _FEW_RUNS: Final = 10
 #: Seconds without a retry that end a series of retries. Celery's default `retry_backoff_max` is 600.
 _RETRY_GAP: Final = 900
+#: A report lists the crashes of this many seconds, up to this number.
+_CRASH_SECONDS, _MAX_CRASHES = 3_600, 20
 
 
 def sender_of(headers: Mapping[str, Any]) -> str | None:
@@ -58,6 +62,8 @@ class Counters:
         self._incompatible: dict[str, tuple[float, str]] = {}
         #: Task name -> the queue, the number, and the first and last monotonic time of `Retrying`.
         self._retrying: dict[str, tuple[str, int, float, float]] = {}
+        #: The monotonic time, the task name, the task ID and the detail of each `Crash`.
+        self._crashes: deque[tuple[float, str, str, str]] = deque(maxlen=_MAX_CRASHES)
         self._lock = threading.Lock()
         #: Seconds for which tasks have blocked this process's asyncio event loop; None if it has no loop.
         self.blocked: float | None = None
@@ -131,6 +137,21 @@ class Counters:
                 else:
                     current[task] = Retrying(queue=queue, retries=retries, seconds=round(last - first))
         return current
+
+    def process_died(self, task: str, task_id: str, detail: str) -> None:
+        """Note that a pool process has died while it ran a task. ``detail`` says how."""
+        with self._lock:
+            self._crashes.append((time.monotonic(), task, text(task_id), detail))
+
+    def crashes(self) -> list[Crash]:
+        """Return the latest crashes of the last hour."""
+        now = time.monotonic()
+        with self._lock:
+            return [
+                Crash(task=task, id=task_id, age=round(now - at), detail=detail)
+                for at, task, task_id, detail in self._crashes
+                if now - at < _CRASH_SECONDS
+            ]
 
     def sent_by(self, sender: str | None, task: str, *outcomes: str, number: int = 1) -> None:
         """Count the ``outcomes`` of ``number`` runs once more, for their ``sender`` (`sender_of`)."""

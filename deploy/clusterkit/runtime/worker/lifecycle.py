@@ -359,6 +359,7 @@ class Request(ending.EndingRequest):
         is_lost = isinstance(error, WorkerLostError | Terminated | SystemExit) and self.worker_pid
         if is_lost and not (options.get("return_ok") or was_revoked(self) or was_cancelled(self)):
             self._explain(pool_probes.explain_exit(self.worker_pid, error))
+            counters.process_died(self.type, self.id, self.detail)
         return super().on_failure(exc_info, *args, **options)
 
     def _explain(self, detail: str) -> None:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
@@ -15,6 +16,7 @@ from clusterkit.runtime.monitor.catalogue.observations import (
 from clusterkit.runtime.monitor.catalogue.service_checks import FailedChecks
 from clusterkit.runtime.monitor.catalogue.workers import IF_PERSISTENT
 from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.remedies import Manual, Run
 from clusterkit.runtime.util.plurals import counted
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 #: A task only retries if a node has seen this many retries and no success, in at least this many seconds.
 _RETRIES, _RETRYING_AFTER = 10, 60
+#: The fewest crashes that point to the task, rather than to an accident.
+_CRASHES = 2
 
 
 @dataclass(frozen=True)
@@ -157,6 +161,25 @@ def task_only_retries(facts: Facts) -> Iterator[Finding]:
             f" {retries} retries and no success in {duration(seconds)}"
         )
         yield Finding(what, advice, task)
+
+
+@entry(Area.TASKS, Manual, severity=Severity.REMARK, alerts=(alerts.TASKS_RUN_AGAIN,))
+def task_keeps_crashing(facts: Facts) -> Iterator[Finding]:
+    """A task's pool process has died twice within an hour, as when the kernel kills it for its memory."""
+    by_task = defaultdict(list)
+    for node, report in facts[Reports].by_node.items():
+        for crash in report.crashes:
+            by_task[crash["task"]].append((node, crash))
+    for task, crashes in sorted(by_task.items()):
+        if len(crashes) >= _CRASHES:
+            node, last = min(crashes, key=lambda pair: pair[1]["age"])
+            what = (
+                f"task {task} lost its process {len(crashes)} times in the last hour, most recently on"
+                f" {logical(node)} ({last['detail']})"
+            )
+            show = facts.setup.run("task show", readable(last["id"]))
+            advice = f"see `{show}`; if it ran out of memory, revoke it, and set the node's `memory_max`"
+            yield Finding(what, Manual(advice), task)
 
 
 add(

@@ -137,6 +137,7 @@ class Reporter:
             clock_ahead=self._check_clock(),
             started=_STARTED,
             direct=True,
+            crashes=counters.crashes(),
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         occupants = self._occupancy.measure(of_all_names)

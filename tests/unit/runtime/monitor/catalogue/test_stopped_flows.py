@@ -8,6 +8,7 @@ import redis
 
 from clusterkit.ops.inventory.model import Alerts
 from clusterkit.runtime.contract.counters import Counts, Histogram, Report
+from clusterkit.runtime.core import task_counters
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose
 from clusterkit.runtime.monitor.catalogue.flushes import Flush
@@ -108,3 +109,19 @@ def test_measures_the_flush_of_a_real_store(tmp_path):
 def test_names_a_severity_that_no_receiver_takes(only, expected):
     settings = Alerts.model_validate({"slack": {"variable": "A"}, "only": only})
     assert ids(Setup(unrouted=settings.unrouted)) == expected
+
+
+def test_names_a_task_that_is_killed_on_one_host_after_another(monkeypatch):
+    reports = {}
+    for node, task_id in (("cpu@h1", "first"), ("cpu.b@h3", "second")):
+        assert ids(Reports(reports)) == []
+        counters = task_counters.Counters()
+        counters.process_died("resize", task_id, "Its last memory size was 3,700 MiB.")
+        reports = {
+            node: Report("prefork", "r", 2, 2, (), final=False, tasks={}, crashes=counters.crashes())
+        } | reports
+    (finding,) = diagnose(Facts(Reports(reports)))
+    assert (finding.id, finding.subject) == ("task-keeps-crashing", "resize")
+    assert "cpu@h3 (Its last memory size was 3,700 MiB.): see `clusterkit task show second`" in str(finding)
+    monkeypatch.setattr(task_counters, "_CRASH_SECONDS", 0)
+    assert counters.crashes() == []
