@@ -33,6 +33,9 @@ def observe(cluster: Cluster) -> Deployments:
         skipped={host: str(stamp) for host, stamp in last.skipped.items() if host in cluster.hosts},
         drained=_drained(cluster),
         hosts=(*cluster.hosts, *last.hosts),
+        other_command=f"`clusterkit {holder.command}` by {holder.who}"
+        if holder and not lock.is_held()
+        else "",
     )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.hosts import node_of, stopped_for_another
-from clusterkit.runtime.monitor.catalogue.model import ALL, Alert, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import ALL, ENTRIES, Alert, Area, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     RETIRING,
     Deployments,
@@ -18,7 +18,7 @@ from clusterkit.runtime.monitor.catalogue.observations import (
 )
 from clusterkit.runtime.monitor.catalogue.tasks import Schedule
 from clusterkit.runtime.monitor.queues.health import list_names
-from clusterkit.runtime.remedies import Manual, Run
+from clusterkit.runtime.remedies import Heals, Manual, Run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -101,6 +101,22 @@ def deployment_killed(facts: Facts) -> Iterator[Finding]:
     if not deployer.is_alive and not (deployments and deployments.is_locked):
         what = f"the deployment by {deployer.who} was killed or cut off before it finished"
         yield Finding(what, facts.setup.up.worded(), "deployment")
+
+
+#: The problems that a deployment causes for a while.
+_WHILE_DEPLOYING: Final = (
+    "service-down", "service-not-working", "node-silent", "node-differs", "queue-without-consumer",
+    "notifier-missing", "scheduler-missing", "queue-missing", "policy-differs",
+)  # fmt: skip
+
+
+@entry(Area.DEPLOYMENT, Heals, explains=_WHILE_DEPLOYING, no_alert="The command reports it.", blocks=False)
+def deployment_running(facts: Facts) -> Iterator[Finding]:
+    """A running deployment has not yet started or updated some services."""
+    command = facts[Deployments].other_command
+    if command and facts[Deployer].is_alive and any(ENTRIES[name].find(facts) for name in _WHILE_DEPLOYING):
+        remedy = Heals("wait for it to finish")
+        yield Finding(f"a deployment is running ({command})", remedy, "deployment", affects=ALL)
 
 
 @entry(Area.DEPLOYMENT, Run, no_alert=_REPORTED)

@@ -207,3 +207,5 @@ class Deployments:
     """Drained host -> the queues of its worker nodes."""
     hosts: tuple[str, ...] = ()
     """The hosts of the inventory and of the last deployment."""
+    other_command: str = ""
+    """The command that holds the lock, and who runs it, unless that is the observer itself."""

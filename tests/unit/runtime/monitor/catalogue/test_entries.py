@@ -5,8 +5,10 @@ import pytest
 from clusterkit.ops.config import alerts
 from clusterkit.ops.health.doctor.doctor import RULES
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Facts, Severity, diagnose
+from clusterkit.runtime.monitor.catalogue.deployments import Deployer
 from clusterkit.runtime.monitor.catalogue.model import flatten
 from clusterkit.runtime.monitor.catalogue.observations import (
+    Deployments,
     Unreachable,
 )
 from clusterkit.runtime.remedies import Run
@@ -104,3 +106,15 @@ def test_replayed_facts_give_a_valid_command_first(name):
             program, *arguments = finding.remedy.arguments
             assert program == "clusterkit"
             parse(arguments, complete=True)
+
+
+@pytest.mark.parametrize("name", ["node-differs", "node-silent", "service-down"])
+def test_a_running_deployment_explains_its_symptoms_but_is_no_problem_by_itself(name):
+    running = (
+        Deployer("ann", is_alive=True),
+        Deployments(is_locked=True, other_command="`clusterkit up` by ann"),
+    )
+    assert diagnose(Facts(*running)) == []
+    first, *_ = diagnose(Facts(*recordedfacts.read(name), *running))
+    assert (first.id, first.blocks) == ("deployment-running", True)
+    assert name in [symptom.id for symptom in first.symptoms]
