@@ -713,7 +713,7 @@ def test_reports_stopped_service() -> None:
     (problem,) = collect(services=services).problems
     assert problem == (
         "service flower on localhost: fatal: check the log with `clusterkit logs --service flower`,"
-        " then start the service with `clusterkit up`"
+        " then start the service with `clusterkit cluster restart flower`"
     )
 
 

@@ -210,6 +210,19 @@ def server_suspended(facts: Facts) -> Iterator[Finding]:
             yield Finding(what, advice, f"{service.name}@{service.host}", service.host, (group,))
 
 
+def _start(facts: Facts, service: ServiceStatus) -> Run:
+    """Return the smallest command that starts ``service``. Unlike `up`, a restart deploys nothing.
+
+    A restart covers every host, so it must not apply to a server, or to a worker node that runs elsewhere.
+    """
+    name = service.name.partition(".")[0]
+    is_server = name.startswith(("rabbitmq", "epmd", "valkey"))
+    runs_tasks = name.startswith("worker-") and any(
+        other.name.partition(".")[0] == name and other.state == "running" for other in facts[Services].all
+    )
+    return facts.setup.up if is_server or runs_tasks else facts.setup.run("cluster restart", service.name)
+
+
 @entry(Area.SERVICES, Run, explains=_OF_SERVICE, alerts=_MISSING)
 def service_down(facts: Facts) -> Iterator[Finding]:
     """A service is not running. Flower and a standby scheduler have no alert."""
@@ -229,7 +242,9 @@ def service_down(facts: Facts) -> Iterator[Finding]:
         remedy = setup.up
         if setup.backend != "compose" and service.state != "missing":
             logs = setup.logs(service.name.partition(".")[0])
-            remedy = remedy.worded(f"check the log with `{logs}`, then start the service with")
+            remedy = _start(facts, service).worded(
+                f"check the log with `{logs}`, then start the service with"
+            )
         elif service.state == "missing" and service.name == "rabbitmq" and len(setup.group("brokers")) > 1:
             remove = setup.run("broker remove", service.host)  # `up` refuses a member without its data
             remedy = remedy.worded(f"if the host was reinstalled, first run `{remove}`. Install it with")
