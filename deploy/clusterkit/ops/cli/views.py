@@ -85,6 +85,8 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
                 " a key or a rate limit"
             ),
         )
+    if status.failed:
+        yield "kept", f"{counted(status.failed, 'failed task')} to retry or drop before `failed_max_days`"
     if status.store_master:
         yield "results", f"the master is on {status.store_master}"
     if status.certificates:

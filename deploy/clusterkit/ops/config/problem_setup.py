@@ -34,6 +34,7 @@ def setup_of(cluster: Cluster) -> Setup:
         stock=cluster.stock,
         result_expires=cluster.result_expires,
         unknown_task_timeout=cluster.unknown_task_timeout,
+        failed_max_days=cluster.failed_max_days,
         ignored_start_errors=tuple(cluster.ignored_start_errors),
         receivers=dict(cluster.alerts.called),
         without_resolved=tuple(

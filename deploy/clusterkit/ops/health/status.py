@@ -21,6 +21,7 @@ from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.records import drain_marks
+from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor import catalogue
@@ -82,6 +83,8 @@ class Status:
     """The number of tasks in the broker's delay queues, which all queues share; None if unknown."""
     pinned: str | None = None
     """The ID of the release that `up` keeps instead of building the app."""
+    failed: int | None = None
+    """The number of failed tasks that are kept; None if unknown."""
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -222,6 +225,7 @@ def judge(facts: ClusterState) -> Status:
         tuple(paused.values()),
         None if "queues" in facts.unknown else health.delayed_tasks(facts.queues),
         pinned[0] if (pinned := observed[Deployments].pinned) else None,
+        failed.messages if (failed := facts.queues.get(FAILED)) and failed.counted else None,
     )
 
 

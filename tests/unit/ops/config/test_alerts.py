@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 JOB = "clusterkit-test"
+#: This alert needs days of samples, so it has a test of its own instead of a `Case`.
+EXPIRY = "ClusterkitFailedTasksExpire"
 FIRING = 'ALERTS{alertstate="firing"}'
 
 #: Metrics of a healthy cluster, except for its worker nodes.
@@ -476,6 +478,20 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
     assert promtool(tmp_path, inventory, tests) == ""
 
 
+@pytest.mark.component
+def test_kept_failures_raise_an_alert_before_they_expire(inventory: Inventory, tmp_path: Path) -> None:
+    (group,) = rules_of_a_monitor(inventory)["groups"]
+    (rule,) = (rule for rule in group["rules"] if rule["alert"] == EXPIRY)
+    (tmp_path / "rules.yml").write_text("groups: []")
+    series = [{"series": 'clusterkit_failed_tasks_kept{cluster="test"}', "values": "2x99 0x9"}]
+    expected = [
+        {"expr": f"count({rule['expr']})", "eval_time": time, "exp_samples": samples}
+        for time, samples in (("71h", []), ("73h", [{"labels": "{}", "value": 1}]), ("101h", []))
+    ]
+    test = {"interval": "1h", "input_series": series, "promql_expr_test": expected}
+    assert prometheus.problems(tmp_path / "rules.yml", [test]) == ""
+
+
 def with_a_missed_scrape(test: dict[str, Any], index: int) -> dict[str, Any]:
     """Return ``test`` with the sample ``index`` of every scraped series stale."""
     for series in test["input_series"]:
@@ -537,7 +553,7 @@ def test_each_alert_has_a_test_and_a_runbook_section(inventory: Inventory) -> No
     (group,) = rules_of_a_monitor(inventory)["groups"]
     names = {rule["alert"] for rule in group["rules"]}
     page = (ROOT / alerts.PAGE).read_text(encoding="utf-8")
-    assert names == {case.alert for case in CASES}
+    assert names == {EXPIRY, *(case.alert for case in CASES)}
     assert names == set(re.findall(r"^## (\w+)$", page, re.MULTILINE))
 
 
@@ -555,7 +571,7 @@ def test_each_link_is_a_page_of_flower(inventory: Inventory) -> None:
 
 def test_rules_use_existing_metrics_and_labels(inventory: Inventory) -> None:
     (group,) = rules_of_a_monitor(inventory)["groups"]
-    labels = {case.alert: set(case.labels) for case in CASES}
+    labels = {case.alert: set(case.labels) for case in CASES} | {EXPIRY: set()}
     for rule in group["rules"]:
         metrics = re.findall(r"clusterkit_\w+", rule["expr"])
         assert {re.sub("_bucket$", "", metric) for metric in metrics} <= METRICS.keys()

@@ -610,6 +610,12 @@ def test_a_missed_periodic_task_does_not_block_maintenance(monkeypatch: pytest.M
     assert found.blockers
 
 
+def test_counts_the_kept_failures_of_a_healthy_cluster() -> None:
+    found = collect(queues={**QUEUES, "celery.failed": replace(QUEUES["celery.failed"], ready=3)})
+    assert (found.to_json()["failed"], found.findings) == (3, ())
+    assert dict(views._facts(found))["kept"].startswith("3 failed tasks")
+
+
 def test_reports_dead_letters_blocked_in_their_queue() -> None:
     (problem,) = collect(
         queues={**QUEUES, "cpu": replace(QUEUES["cpu"], held=2, samples=Samples(held=(2, 2)))}

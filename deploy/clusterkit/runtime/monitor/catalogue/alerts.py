@@ -120,6 +120,15 @@ def _long_waits(setup: Setup) -> str:
     )
 
 
+def _failures_kept_long(setup: Setup) -> str:
+    """Return PromQL for failed tasks that have been kept for 3 days, or half of their time if that is less.
+
+    RabbitMQ does not report the age of a quorum queue's messages, so this means that the queue was not empty.
+    """
+    kept, hours = "clusterkit_failed_tasks_kept", min(12 * setup.failed_max_days, 72)
+    return f"min_over_time({kept}[{hours}h]) > 0 and max_over_time({kept}[1d] offset {hours}h) > 0"
+
+
 def _more_room(effect: str, setup: Setup) -> str:
     # Not a label of the alert, whose timer would restart whenever another task takes the lead.
     largest = f'clusterkit_store_largest_task_ratio{{cluster="{setup.name}"}}'
@@ -204,6 +213,16 @@ FAILED_TASKS_NEARLY_FULL: Final = Alert(
     "the queue of failed tasks is full or nearly full",
     "{{ $value | humanize }} failed tasks are kept. At the limit, new ones become dead letters.",
     f"clusterkit_failed_tasks_kept >= {failure_record.NEARLY_FULL} * clusterkit_failed_tasks_capacity",
+    "failed list",
+    "tasks?state=failed",
+)
+FAILED_TASKS_EXPIRE: Final = Alert(
+    "ClusterkitFailedTasksExpire",
+    "ticket",
+    "1m",
+    "failed tasks will expire unless they are retried",
+    lambda setup: f"Each is deleted {setup.failed_max_days} days after its failure. Retry or drop them.",
+    _failures_kept_long,
     "failed list",
     "tasks?state=failed",
 )

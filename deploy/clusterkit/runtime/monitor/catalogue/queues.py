@@ -283,3 +283,12 @@ add(
         alerts=(alerts.QUEUE_PAUSED_LONG,),
     )
 )
+add(
+    Entry(
+        "failed-tasks-expire",
+        Area.QUEUES,
+        "Failed tasks have been kept for days.",
+        None,
+        alerts=(alerts.FAILED_TASKS_EXPIRE,),
+    )
+)

@@ -50,6 +50,7 @@ class Setup:
     stock: bool = False
     result_expires: int = 0
     unknown_task_timeout: int = 0
+    failed_max_days: int = 0
     ignored_start_errors: tuple[str, ...] = ()
     receivers: dict[str, str] = field(default_factory=dict)
     """Receiver of alerts -> its type in Alertmanager."""
