@@ -1,4 +1,4 @@
-"""Alerts reach Slack and a mailbox from two monitors, with the deployed files and their real times.
+"""Two monitors serve Prometheus, and alert Slack and a mailbox with the deployed files and their real times.
 
 `component/ops/remote/test_alertmanager.py` has the details. With `TEST_LAB`, the lab is kept between runs.
 """
@@ -75,10 +75,57 @@ def page(lab: LabCluster, url: str) -> str:
     )
 
 
+@pytest.fixture(scope="module")
+def browser(lab: LabCluster, receivers: Receivers) -> Iterator[httpx.Client]:
+    """An HTTP client with the login of Flower's `viewer` user."""
+    login = ("viewer", secrets.of(lab.model).flower["viewer"])
+    trusted = ssl.create_default_context(cafile=lab.model.state_dir / "ca.pem")
+    with httpx.Client(verify=trusted, trust_env=False, follow_redirects=True, auth=login) as client:
+        yield client
+
+
 def errors(lab: LabCluster, code: int) -> dict[tuple[str, str], str]:
     """Run `clusterkit alerts test`, and return (receiver, monitor) -> the error."""
     outcomes = json.loads(lab.make("alerts-test", "JSON=1", code=code).stdout)
     return {(outcome["receiver"], outcome["monitor"]): outcome["error"] for outcome in outcomes}
+
+
+def test_prometheus_requires_a_flower_login(lab: LabCluster, browser: httpx.Client) -> None:
+    page = urls.pages(lab.model)["metrics"]
+    assert browser.get(page).status_code == 200
+    assert browser.get(page, auth=("viewer", "wrong")).status_code == 401
+    assert browser.post(f"{page}-/quit").status_code == 403
+    listening = lab.on("h2", "ss -Hlnt 'sport = 9090 or sport = 9093' | awk '{print $4}'").split()
+    assert sorted(listening) == ["127.0.0.1:9090", "127.0.0.1:9093"]
+
+
+def test_monitors_share_the_audit_and_both_refuse_a_replaced_password(
+    lab: LabCluster, browser: httpx.Client
+) -> None:
+    model = lab.model
+    first, second = (f"https://{host.address}:{model.ports.flower}/" for host in model.hosts.values())
+    old = "admin", secrets.of(model).flower["admin"]
+    assert browser.get(f"{first}workers", auth=old).headers["Server"].startswith("nginx")
+    form = {"queue": "cpu", "reason": "two monitors", "confirmed": "yes", "_xsrf": browser.cookies["_xsrf"]}
+    for verb in ("pause", "resume"):
+        assert (
+            f"Queue cpu is {verb}d."
+            in browser.post(f"{first}queues", data=form | {"do": verb}, auth=old).text
+        )
+    actions = browser.get(f"{second}audit?format=json", auth=old).json()["actions"]
+    assert [(action["command"].split()[1], action["outcome"], action["who"]) for action in actions[:2]] == [
+        (verb, "done", "admin via Flower on h1") for verb in ("resume", "pause")
+    ]
+    lab.make("login-rotate", "NAME=admin")
+    new = "admin", secrets.of(lab.model).flower["admin"]
+    for url in (first, second):
+        assert [browser.get(f"{url}audit", auth=login).status_code for login in (old, new)] == [401, 200]
+
+
+@pytest.mark.usefixtures("receivers")
+def test_second_run_changes_nothing(lab: LabCluster) -> None:
+    assert lab.up()["changes"] == 0
+    lab.healthy()
 
 
 def test_the_test_passes_through_each_monitor(lab: LabCluster, receivers: Receivers) -> None:
@@ -127,6 +174,15 @@ def test_a_fault_and_its_resolution_arrive_once(lab: LabCluster, receivers: Rece
     assert [message["title"] for message in receivers.in_slack(fault)] == titles
     assert [mail["Subject"] for mail in receivers.mails if fault in mail["Subject"]] == titles
     assert not [event for event in receivers.pagerduty if fault in str(event)], "it takes only pages"
+
+
+@pytest.mark.usefixtures("receivers")
+@pytest.mark.parametrize("service", ["prometheus", "alertmanager"])
+def test_reports_a_frozen_monitoring_service(lab: LabCluster, service: str) -> None:
+    host = lab.model.group("monitors")[0]
+    with lab.frozen(host, service):
+        lab.wait_for_problems(f"service {service} on {host} runs, but")
+    lab.healthy()
 
 
 def test_the_heartbeat_survives_one_monitor_but_not_both(lab: LabCluster, receivers: Receivers) -> None:

@@ -1,8 +1,8 @@
 """Slow alerts, triggered by real faults: brokers, result stores, certificates, disks and queue wait.
 
 A Prometheus on this machine scrapes a lab, and evaluates the cluster's rules with seconds for minutes.
-`unit/ops/config/test_alerts.py` checks the real durations with promtool, and `test_alerts.py` in this folder
-the notifications.
+`unit/ops/config/test_alerts.py` checks the real durations with promtool, and `test_receivers.py` the
+notifications.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ workers: {hosts: {h1: , h2: {ansible_host: 192.0.2.2}}}
 schedulers: {hosts: {h1: }}
 monitors: {hosts: {h1: , h2: }}
 """
-#: The times in the role's files -> shorter ones. `tests/cluster/test_alerts.py` runs the real ones.
+#: The times in the role's files -> shorter ones. `tests/cluster/test_receivers.py` runs the real ones.
 FASTER = {
     r"(scrape_interval|scrape_timeout|evaluation_interval|for|repeat_interval): \w+": r"\1: 1s",
     r"group_interval: \w+": "group_interval: 1s",
