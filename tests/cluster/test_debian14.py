@@ -57,10 +57,9 @@ def test_priorities_are_strict(forky: LabCluster) -> None:
     assert [message and message.properties["priority"] for message in found] == [9, 8, 5, 2, 1]
 
 
-@pytest.mark.parametrize("fault", ["broker-killed", "worker-killed"])
-def test_drill_loses_no_task(forky: LabCluster, fault: str) -> None:
+def test_a_killed_broker_loses_no_task(forky: LabCluster) -> None:
     forky.healthy()
-    forky.drill(fault)
+    forky.drill("broker-killed")
 
 
 def test_broker_in_a_minority_refuses_clients_until_it_rejoins(forky: LabCluster) -> None:

@@ -1,4 +1,4 @@
-"""Drills on lab hosts lose no task: killed broker, network partition, full disk."""
+"""Drills on lab hosts lose no task: a network partition and a full disk."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ import pytest
 from tests.support.lab.labcluster import LabCluster
 
 
-@pytest.mark.parametrize("fault", [pytest.param("broker-killed", marks=pytest.mark.long), "broker-partition"])
-def test_drill_loses_no_task(cluster: LabCluster, fault: str) -> None:
+def test_a_partitioned_broker_loses_no_task(cluster: LabCluster) -> None:
     cluster.healthy()
-    cluster.drill(fault)
+    cluster.drill("broker-partition")
 
 
 @pytest.mark.long

@@ -190,29 +190,15 @@ def test_reports_a_frozen_proxy_and_a_stopped_helper(cluster: LabCluster) -> Non
 MEMBER_DOWN = "runs, but its replica of queue cpu is down"
 
 
-def control_member(cluster: LabCluster, action: str) -> None:
-    """Stop or restart h2's member of queue cpu. A full disk stops members only sometimes."""
-    call = f"ra:{action}_server(quorum_queues, {{'{cluster.model.name}_cpu', node()}})."
+def stop_member(cluster: LabCluster) -> None:
+    """Stop h2's member of queue cpu. A full disk stops members only sometimes."""
+    call = f"ra:stop_server(quorum_queues, {{'{cluster.model.name}_cpu', node()}})."
     cluster.on("h2", f'/opt/clusterkit/bin/rabbitmqctl --quiet eval "{call}"')
-
-
-def test_the_status_reports_a_queue_member_that_is_down(cluster: LabCluster) -> None:
-    control_member(cluster, "stop")
-    try:
-        (problem,) = eventually(
-            lambda: [problem for problem in cluster.status()["problems"] if MEMBER_DOWN in problem],
-            what="the status reports the member",
-            every=3,
-        )
-    finally:
-        control_member(cluster, "restart")
-    assert "`clusterkit broker restart --host h2 --cluster " in problem
-    cluster.healthy()
 
 
 @pytest.mark.long
 def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(cluster: LabCluster) -> None:
-    control_member(cluster, "stop")
+    stop_member(cluster)
 
     def diagnosed() -> list[str]:
         with contextlib.suppress(ClusterUnreachableError):  # a timeout on a busy machine

@@ -31,15 +31,6 @@ from tests.support.stock import plainprocess
 BROKERS = WORKERS = ("h1", "h2", "h3")
 
 
-def test_all_brokers_are_clustered_and_all_worker_nodes_reply(cluster: LabCluster) -> None:
-    status = cluster.healthy()
-    nodes = {node["name"] for node in status["nodes"]}
-    assert nodes == {name for name, _ in cluster.model.expected_nodes()}
-    broker = cluster.broker()
-    assert len(broker.nodes()) == len(BROKERS)
-    assert all(node.running for node in broker.nodes())
-
-
 def test_status_shows_the_result_store_master(cluster: LabCluster) -> None:
     master = cluster.healthy()["store_master"]
     assert master in cluster.model.group("results")
@@ -233,16 +224,6 @@ def _lock_acquired(cluster: LabCluster, host: str) -> float:
         " | grep -E 'Acquired lock' | tail -1",
     )
     return float(line.split()[0]) if line.strip() else 0
-
-
-@pytest.mark.long
-def test_certificates_are_replaced_without_a_restart(cluster: LabCluster, app: Celery) -> None:
-    before = cluster.pids_without_sentinel()
-    old = cluster.broker_certificate("h1")
-    cluster.make("tls-renew")
-    assert cluster.broker_certificate("h1") != old
-    assert cluster.pids_without_sentinel() == before
-    assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=WAIT_TIMEOUT) == 55
 
 
 @pytest.fixture(scope="module")

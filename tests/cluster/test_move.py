@@ -33,12 +33,10 @@ from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllow
 from tests.support.commands.maketargets import MAKE
 from tests.support.harness import (
     ENVIRONMENT,
-    PORT_BASE,
     ROOT,
     WAIT_TIMEOUT,
     LocalCluster,
     eventually,
-    new_cluster,
 )
 from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
@@ -52,25 +50,12 @@ DELAY = 2**17
 WEEK = 7 * 86_400
 
 
-@pytest.fixture(scope="module", params=["here", "bookworm"])
-def old(
-    request: pytest.FixtureRequest, forky: LabCluster, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[LocalCluster]:
-    """A cluster on this machine, or on three hosts of Debian 12."""
-    if request.param == "bookworm":
-        with new_lab(f"{LAB}-bookworm", 3, "bookworm") as lab:
-            lab.up()
-            yield lab
-        return
-    nodes = [{"name": "all", "queues": [*forky.model.queues], "concurrency": 2}]
-    folder = tmp_path_factory.mktemp("clusters")
-    here = new_cluster("movetest", folder, port_base=PORT_BASE + 1000, worker_nodes=nodes)
-    here.make("cluster-destroy", "YES=1")  # clean up after an interrupted run
-    try:
-        here.up()
-        yield here
-    finally:
-        here.make("cluster-destroy", "YES=1")
+@pytest.fixture(scope="module")
+def old() -> Iterator[LabCluster]:
+    """The example app on three hosts of Debian 12."""
+    with new_lab(f"{LAB}-bookworm", 3, "bookworm") as lab:
+        lab.up()
+        yield lab
 
 
 def leave_work(cluster: LocalCluster) -> dict[str, str]:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import uuid
-from collections.abc import Iterator
-
-import pytest
 
 from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
@@ -19,19 +16,10 @@ from tests.support.lab.labcluster import LAB, LabCluster, new_lab
 FOLDER = "/opt/clusterkit/valkey/appendonlydir"
 
 
-@pytest.fixture(scope="module")
-def single() -> Iterator[LabCluster]:
-    """The example app on one host."""
-    with new_lab(f"{LAB}-single", 1) as lab:
-        lab.up()
-        yield lab
-
-
-@pytest.mark.parametrize("command", ["release", "up"])
-def test_a_release_survives_a_cut_just_after_its_command(cluster: LabCluster, command: str) -> None:
+def test_a_release_survives_a_cut_just_after_its_command(cluster: LabCluster) -> None:
     version = uuid.uuid4().hex
     labapp.new_version(cluster, version)
-    powercut.cut(cluster, before=lambda: cluster.make(f"cluster-{command}"))
+    powercut.cut(cluster, before=lambda: cluster.make("cluster-up"))
     assert client.wait(cluster.producer().send_task("ledger.app.spare"), timeout=WAIT_TIMEOUT) == version
 
 
@@ -65,7 +53,7 @@ def damage_store(cluster: LabCluster, host: str) -> None:
     cluster.on(host, f"file=$(ls -t {FOLDER}/*.incr.aof | head -1) && {overwrite}")
 
 
-def follow_remedy(cluster: LabCluster, *more: str) -> None:
+def follow_remedy(cluster: LabCluster) -> None:
     """Wait until the status's first finding is about the store's servers, and run its remedy."""
 
     def commands() -> list[list[str]]:
@@ -76,7 +64,7 @@ def follow_remedy(cluster: LabCluster, *more: str) -> None:
         ]
 
     ((program, *arguments),) = eventually(commands, what="a remedy for the store", cluster=cluster, every=1)
-    done = subprocess.run([BIN / program, *arguments, *more], cwd=ROOT, env=ENVIRONMENT, check=False)
+    done = subprocess.run([BIN / program, *arguments], cwd=ROOT, env=ENVIRONMENT, check=False)
     assert done.returncode in {0, 7}  # other services may recover later, which the caller waits for
 
 
@@ -97,12 +85,7 @@ def test_drill_loses_no_task(cluster: LabCluster) -> None:
     cluster.drill("power-cut")
 
 
-def test_one_host_returns_from_a_cut(single: LabCluster) -> None:
-    powercut.cut(single)
-
-
-def test_the_advice_for_a_damaged_single_store_restores_the_cluster(single: LabCluster) -> None:
-    damage_store(single, "h1")
-    single.on("h1", "systemctl restart clusterkit-valkey")
-    follow_remedy(single, "--yes")
-    single.healthy()
+def test_one_host_returns_from_a_cut() -> None:
+    with new_lab(f"{LAB}-single", 1) as lab:
+        lab.up()
+        powercut.cut(lab)

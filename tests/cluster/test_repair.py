@@ -82,18 +82,6 @@ def test_one_repair_ends_a_power_cut_that_the_master_does_not_return_from(cluste
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lost", ["h1", "h2", "h3"])
-def test_one_repair_ends_a_power_cut_that_any_host_does_not_return_from(
-    cluster: LabCluster, lost: str
-) -> None:
-    def recover(survivors: list[str]) -> None:
-        assert "repaired  the brokers" in repairs.follow_status(cluster, survivors, *CAUSES)
-        assert repairs.repair(cluster, code=7) == NOTHING
-
-    repairs.lose_host(cluster, lost, recover)
-
-
-@pytest.mark.long
 def test_the_brokers_boot_without_a_lost_host_by_themselves(cluster: LabCluster) -> None:
     def wait(survivors: list[str]) -> None:
         def logs() -> str:

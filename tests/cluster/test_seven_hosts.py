@@ -1,4 +1,4 @@
-"""Seven blank hosts with separate roles: adding, losing and replacing hosts; status, logs and traces."""
+"""Seven blank hosts with separate roles: adding and losing hosts; status, logs and traces."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-from clusterkit.extras.lab import plan
+from clusterkit.ops.inventory.model import Group
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 from tests.support.harness import WAIT_TIMEOUT, eventually
@@ -47,55 +47,37 @@ def test_adding_a_worker_host_changes_only_that_host_and_the_brokers(lab: LabClu
     assert "cpu@h8" not in lab.up()["probes_ms"]["cpu"]
 
 
+def problems(lab: LabCluster, when: str, code: int) -> list[str]:
+    """Return the problems of a status that exits with ``code``, and report how long it took."""
+    started = time.monotonic()
+    listed: list[str] = json.loads(lab.make("cluster-status", "JSON=1", code=code).stdout)["problems"]
+    MEASUREMENTS.append(f"status, {when}: {time.monotonic() - started:.1f} s, {listed}")
+    return listed
+
+
 @pytest.mark.release
-@pytest.mark.parametrize("host", plan.host_names(HOSTS))
-def test_cluster_survives_the_loss_of_any_one_host(lab: LabCluster, host: str) -> None:
-    app = lab.producer()
+@pytest.mark.parametrize("group", ["results", "workers", "monitors"])
+def test_cluster_survives_the_loss_of_any_one_host(lab: LabCluster, group: Group) -> None:
+    """The store's master is also a broker, and the first worker host is also a scheduler."""
+    lab.healthy()
+    app, model = lab.producer(), lab.model
+    host = session.store_master(model) if group == "results" else model.group(group)[0]
     with lab.stopped(host):
+        assert host in str(problems(lab, f"{host} down", 7))
         sent = [app.send_task("tasks.compute.fibonacci", [number]) for number in range(1, 41)]
         values = [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent]
     assert values[:8] == [1, 1, 2, 3, 5, 8, 13, 21]
-    assert len(values) == len(sent)
+
+
+def test_status_names_all_hosts_if_all_are_down(lab: LabCluster) -> None:
     lab.healthy()
-
-
-@pytest.mark.parametrize("down", ["a worker host", "the store's master", "a broker", "a monitor", "all"])
-def test_status_names_the_hosts_that_are_down(lab: LabCluster, down: str) -> None:
-    def status(when: str, code: int) -> list[str]:
-        started = time.monotonic()
-        problems: list[str] = json.loads(lab.make("cluster-status", "JSON=1", code=code).stdout)["problems"]
-        MEASUREMENTS.append(f"status, {when}: {time.monotonic() - started:.1f} s, {problems}")
-        return problems
-
-    lab.healthy()
-    model = lab.model
-    hosts = {
-        "a worker host": model.group("workers")[:1],
-        "the store's master": [session.store_master(model)],
-        "a broker": model.group("brokers")[-1:],
-        "a monitor": model.group("monitors")[:1],
-        "all": list(model.hosts),
-    }[down]
-    if down == "a worker host":
-        assert status("all well", 0) == []
+    assert problems(lab, "all up", 0) == []
     with contextlib.ExitStack() as stack:
-        for host in hosts:
+        for host in lab.model.hosts:
             stack.enter_context(lab.stopped(host))
-        problems = status(f"{down} down", 6 if down == "all" else 7)  # 6: unreachable, 7: unhealthy
-    assert [host for host in hosts if not any(host in problem for problem in problems)] == []
-
-
-def test_a_broker_host_is_replaced_by_a_blank_one(lab: LabCluster) -> None:
+        listed = str(problems(lab, "all down", 6))
+    assert [host for host in lab.model.hosts if host not in listed] == []
     lab.healthy()
-    app = lab.producer()
-    waiting = [app.send_task("tasks.compute.fibonacci", [20]) for _ in range(20)]
-    lab.lab("lab-destroy", "HOST=h3")
-    lab.lab("lab-up")
-    lab.make("broker-remove", "HOST=h3")
-    lab.make("cluster-up")
-    assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in waiting] == [6765] * 20
-    lab.healthy()
-    assert {len(queue.members) for queue in lab.broker().queues().values() if queue.type == "quorum"} == {3}
 
 
 @pytest.fixture

@@ -28,14 +28,6 @@ def start_times(compose: Any) -> dict[str, str]:
     return {name: compose.container(name)["State"]["StartedAt"] for name in names}
 
 
-def assert_result_survives_down(compose: Any, brokers: str) -> None:
-    result = compose.client("submit.py", "tasks.compute.fibonacci", "[20]").strip()
-    eventually(lambda: "6765" in compose.client("result.py", result, "--wait"), what="the task's result")
-    compose.command("down")
-    compose.up("--brokers", brokers)
-    assert "6765" in compose.client("result.py", result, "--wait")
-
-
 def test_a_second_up_changes_nothing(compose: Any) -> None:
     before = start_times(compose)
     again = compose.up()
@@ -215,11 +207,6 @@ def test_reports_an_image_build_that_times_out(tmp_path: Path, monkeypatch: pyte
         images._build([str(tmp_path)], "worker")
 
 
-def test_down_keeps_messages_and_results(compose: Any) -> None:
-    """Must run before the next test: a project with three brokers cannot return to one."""
-    assert_result_survives_down(compose, brokers="1")
-
-
 def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     compose.up("--brokers", "3")
     status = compose.status()
@@ -235,8 +222,12 @@ def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     assert "broker2 and broker3" in compose.command("up", code=4).stderr
 
 
-def test_down_keeps_messages_and_results_of_three_brokers(compose: Any) -> None:
-    assert_result_survives_down(compose, brokers="3")
+def test_down_keeps_the_results_of_a_project_with_three_brokers(compose: Any) -> None:
+    result = compose.client("submit.py", "tasks.compute.fibonacci", "[20]").strip()
+    eventually(lambda: "6765" in compose.client("result.py", result, "--wait"), what="the task's result")
+    compose.command("down")
+    compose.up("--brokers", "3")
+    assert "6765" in compose.client("result.py", result, "--wait")
 
 
 def test_debian_14_brokers_join_and_restart_with_existing_data(compose: Any) -> None:

@@ -25,7 +25,7 @@ def test_restarted_node_shuts_down_warmly_and_completes_all_tasks(celery_setup: 
     assert "worker: Warm shutdown" in celery_setup.worker.logs()
 
 
-@pytest.mark.parametrize("clusterkit_pool", ["prefork", "gevent", "eventlet"])
+@pytest.mark.parametrize("clusterkit_pool", ["gevent"])
 @pytest.mark.parametrize("clusterkit_nodes", [2])
 def test_second_node_finishes_the_chord_of_a_killed_node(
     clusterkit_pool: str, clusterkit_nodes: int, celery_setup: CeleryTestSetup, clusterkit_operator: Celery

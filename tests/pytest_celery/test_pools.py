@@ -14,13 +14,13 @@ from tests.support.harness import ROOT, WAIT_TIMEOUT
 TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 
 
-# The asyncio pool runs these plain tasks exactly as the threads pool does.
+# The asyncio pool runs these plain tasks exactly as the threads pool does, and test_faults.py has gevent.
 @pytest.mark.parametrize(
     "clusterkit_pool",
     [
         pytest.param(pool, marks=[] if pool == "prefork" else pytest.mark.long)
         for pool in POOLS
-        if pool != "asyncio"
+        if pool not in {"asyncio", "gevent"}
     ],
 )
 def test_node_replies_to_ping_and_runs_a_task_and_a_chord(
