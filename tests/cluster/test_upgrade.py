@@ -21,12 +21,17 @@ from tests.support.harness import ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT, WA
 from tests.support.lab.labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
-#: The latest release (CONTRIBUTING.md), and the last commit that has its version.
-PREVIOUS_VERSION = "1.0.0rc3"
-PREVIOUS_COMMIT = "2f0ffcdd"
+#: The latest release (CONTRIBUTING.md), and its commit.
+PREVIOUS_VERSION = "1.0.0rc4"
+PREVIOUS_COMMIT = "1274bf5a4"
 CLIENTS = ROOT / "tests/support/clients"
 PRODUCER = "producers: [{name: web, schedule: true, revoke: true}]\n"
-VERSION = "releases/current/venv/bin/python -c 'import clusterkit.runtime as kit; print(kit.__version__)'"
+#: Prints the runtime's version, and a checksum of its code, which also tells apart commits of one version.
+VERSION = (
+    "releases/current/venv/bin/python -c 'import clusterkit.runtime as kit, pathlib, zlib;"
+    ' files = pathlib.Path(kit.__file__).parent.rglob("*.py");'
+    " print(kit.__version__, sum(zlib.crc32(file.read_bytes()) for file in files))'"
+)
 #: What `task show` says about the task itself, as opposed to advice and the present time.
 SHOWN = "name queue args kwargs result error traceback sent due parent attempts".split()  # noqa: SIM905
 
@@ -48,7 +53,7 @@ class Clone:
         return json.loads(self.kit(f"{words} --json"))
 
     def versions(self):
-        """Return the versions of the runtime library in the hosts' current releases."""
+        """Return the output of `VERSION` in each host's current release."""
         if self.name == "local":
             return {self.run(f".cluster/local/{VERSION}").strip()}
         lab = LabCluster(self.name, self.folder / "deploy/clusters" / self.name)
@@ -130,8 +135,10 @@ def test_upgrade_rollback_and_release_lose_no_task(clone, tmp_path):
         ]
         return json.loads(subprocess.check_output(command, env=environment))
 
-    def assert_whole(version):
-        assert clone.versions() == {version}
+    def assert_whole(*, is_previous):
+        (runtime,) = clone.versions()
+        assert runtime.split()[0] == (PREVIOUS_VERSION if is_previous else __version__)
+        assert (runtime == previous_runtime) == is_previous
         assert without_additions(stored(clone, ids), before) == before
         assert producer(old, "read", ids) == producer(ENVIRONMENT, "read", ids) == results
         audit = clone.json("cluster audit --lines 500")
@@ -144,6 +151,7 @@ def test_upgrade_rollback_and_release_lose_no_task(clone, tmp_path):
         results.update(producer(old, "read", ids))
 
     clone.kit("cluster up")
+    (previous_runtime,) = clone.versions()
     library = shutil.copytree(clone.folder / "deploy/clusterkit", tmp_path / "old/clusterkit")
     old = ENVIRONMENT | {"PYTHONPATH": str(library.parent)}
     file = shutil.copy(clone.folder / ".cluster" / clone.name / "producers/web.json", tmp_path)
@@ -164,7 +172,7 @@ def test_upgrade_rollback_and_release_lose_no_task(clone, tmp_path):
             clone.kit("cluster preflight")
             for step in ("up", "rollback", "release"):
                 clone.kit(f"cluster {step}")
-                assert_whole(PREVIOUS_VERSION if step == "rollback" else __version__)
+                assert_whole(is_previous=step == "rollback")
             clone.kit("queue resume io")
             ledger = json.loads(load.communicate()[0])
         finally:
