@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from collections.abc import Iterator
 
 import pytest
 from celery import Celery
 
+from tests.support.commands import forkserver
 from tests.support.harness import ENVIRONMENT, ROOT
 from tests.support.lab import labapp
 from tests.support.lab.labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, needs_docker, new_lab
@@ -23,6 +25,9 @@ def cluster() -> Iterator[LabCluster]:
         for name in ("GITHUB_ACTIONS", "GITLAB_CI"):  # such a job may not generate a cluster's secrets
             patch.delenv(name, raising=False)
             patch.delitem(ENVIRONMENT, name, raising=False)
+        # Each status that a test takes in this process runs a playbook, which is cheaper as a fork.
+        for name, value in forkserver.environment({}).items():
+            patch.setenv(name, os.environ.get(name, value))
         if KEPT_LAB:
             lab = LabCluster(KEPT_LAB, ROOT / "deploy" / "clusters" / KEPT_LAB)
             if not lab.variables.exists():

@@ -58,17 +58,18 @@ def test_hosts_resume_the_forwarding_of_delayed_tasks(cluster: LabCluster, app: 
     """Two quick elections leave a queue in this state, but only rarely."""
 
     def count(expression: str) -> int:
-        """Evaluate ``expression`` for each forwarding process P on every broker, and count them."""
-        each = f"length([{expression} || {{_, P, _, _}} <- supervisor:which_children(rabbit_fifo_dlx_sup)])."
-        return sum(int(cluster.on(host, f"{CTL} --quiet eval '{each}'")) for host in before)
+        """Evaluate ``expression`` for each forwarding process P of each broker Node, and count them."""
+        children = "supervisor:which_children({rabbit_fifo_dlx_sup, Node})"
+        each = f"length([{expression} || Node <- rabbit_nodes:list_members(), {{_, P, _, _}} <- {children}])."
+        return int(cluster.on("h1", f"{CTL} --quiet eval '{each}'"))
 
     cluster.healthy()
     before = cluster.broker_pids()
-    stopped = count("supervisor:terminate_child(rabbit_fifo_dlx_sup, P)")
+    stopped = count("supervisor:terminate_child({rabbit_fifo_dlx_sup, Node}, P)")
     assert stopped
     result = app.send_task("tasks.probes.echo", ["ran"], queue="io", countdown=3)
     assert client.wait(result, timeout=WAIT_TIMEOUT) == "ran"
-    eventually(lambda: count("P") >= stopped, what="the idle queues have resumed too", cluster=cluster)
+    eventually(lambda: count("P") >= stopped, what="the idle queues resume too", cluster=cluster, every=2)
     assert cluster.broker_pids() == before
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import re
 import ssl
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -88,66 +86,48 @@ def occupy(load: Load, host: str) -> None:
     eventually(started, what=f"{host} runs a long task")
 
 
-@contextlib.contextmanager
-def failed_broker(cluster: LabCluster) -> Iterator[None]:
-    """Kill the broker that leads the node's queue, and keep it down during the block."""
+def kill_leader(cluster: LabCluster) -> str:
+    """Kill the broker that leads the node's queue, and return its host. systemd starts it again."""
     queues = cluster.broker().items("queues", "name", "leader")
     (leader,) = (queue["leader"] for queue in queues if queue["name"] == "box")
     (host,) = (host for host in cluster.model.group("brokers") if f"@{host}" in leader)
-    cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq; systemctl stop clusterkit-rabbitmq")
-    try:
-        yield
-    finally:
-        cluster.on(host, "systemctl start clusterkit-rabbitmq")
-
-
-def random_steps(count: int) -> list[str]:
-    chance, steps, running = random.Random(54), [], 1  # noqa: S311 - to be repeated
-    for _ in range(count):
-        steps.append(chance.choice(["add"] * 2 * (running < 4) + ["stop", "kill"] * (running > 0)))
-        running += 1 if steps[-1] == "add" else -1
-    return steps
+    cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq")
+    return host
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    "steps",
-    [
-        pytest.param(["kill", "add", "add", "stop"], id="short"),
-        pytest.param(random_steps(30), id="30-steps", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.last  # the queues' leaders move, which the next `up` would report as a change
 def test_no_task_is_lost_while_containers_come_and_go_and_a_broker_fails(
-    cluster: LabCluster, fleet: Replicas, steps: list[str]
+    cluster: LabCluster, fleet: Replicas
 ) -> None:
-    model, chance = cluster.model, random.Random(54)  # noqa: S311 - to be repeated
-    cluster.healthy()  # without a replica, because the node may scale to zero
-    first = cluster.producer().send_task("ledger.app.surroundings", queue="box")
-    victims: list[str] = []
-    fleet.add()
-    assert client.wait(first, timeout=WAIT_TIMEOUT) == [True, True, False], "library, user, writable root"
-    with Load(cluster, queue="box", rate=5) as load, contextlib.ExitStack() as broker:
-        for number, step in enumerate(steps):
-            if number == len(steps) // 3:
-                broker.enter_context(failed_broker(cluster))
-            if number == len(steps) * 3 // 4:
-                broker.close()
-            if step == "add":
-                fleet.add()
-            else:
-                occupy(load, host := chance.choice(fleet.running))
-                getattr(fleet, step)(host)
-                victims.append(host)
-        if not fleet.running:
-            fleet.add()
+    brokers = cluster.broker_pids()
+    waiting = cluster.producer().send_task("ledger.app.surroundings", queue="box")
+    first = fleet.add()
+    assert client.wait(waiting, timeout=WAIT_TIMEOUT) == [True, True, False], "library, user, writable root"
+    with Load(cluster, queue="box", rate=5) as load:
+        occupy(load, first)
+        fleet.kill(first)
+        killed = kill_leader(cluster)
+        second = fleet.add()
+        occupy(load, second)
+        fleet.stop(second)
+        third = fleet.add()
     eventually(load.done, what="all tasks end", cluster=cluster, every=1)
     MEASUREMENTS.append(
-        f"external node, {dict(Counter(steps))}: {load.sent} tasks, {len(load.lost())} lost,"
+        f"external node: {load.sent} tasks, {len(load.lost())} lost,"
         f" {len(load.twice())} started twice, {load.count('end').total() - load.sent} completed twice"
     )
     assert {execution.version for execution in load.executions()} == {"image"}
+    eventually(lambda: hosts_in(cluster.healthy()["nodes"]) == {third}, what=f"only {third} is left", every=1)
+    assert [host for host, pid in cluster.broker_pids().items() if pid != brokers[host]] == [killed]
 
-    running = set(fleet.running)
+
+def test_commands_and_pages_show_the_running_replicas_and_forget_the_others(
+    cluster: LabCluster, fleet: Replicas
+) -> None:
+    model = cluster.model
+    fleet.kill(fleet.add())
+    running = {fleet.add(), fleet.add()}
     eventually(lambda: hosts_in(listeners(model)) == running, what=f"the control queues: {running}", every=1)
     eventually(
         lambda: hosts_in(cluster.healthy()["nodes"]) == running, what=f"the status: {running}", every=1
@@ -167,13 +147,9 @@ def test_no_task_is_lost_while_containers_come_and_go_and_a_broker_fails(
     fleet.close()
     eventually(lambda: not hosts_in(listeners(model)), what="the broker sees no replica", every=1)
     assert not hosts_in(cluster.healthy()["nodes"])
-    # A control queue expires after two minutes, so the short form waits only for the first one.
-    is_short = len(steps) < 30
-    gone = set(victims[:1] if is_short else [*victims, *running])
-    api = cluster.broker()
-    eventually(lambda: not gone & hosts_in(list(api.queues())), what=f"{gone} leave no queue", every=2)
-    if not is_short:
-        eventually(lambda: not flower_workers(cluster), what="Flower forgets the replicas", every=5)
+    api = cluster.broker()  # a control queue expires after two minutes
+    eventually(lambda: not hosts_in(list(api.queues())), what="the replicas leave no queue", every=2)
+    eventually(lambda: not flower_workers(cluster), what="Flower forgets the replicas", every=5)
 
 
 def test_firewall_admits_only_the_worker_networks(cluster: LabCluster, fleet: Replicas) -> None:

@@ -1,4 +1,4 @@
-"""A cluster on three hosts: clustering, isolation, certificates, and losing, adding and removing a host."""
+"""A cluster on three hosts: clustering, isolation, and adding, skipping and removing a host."""
 
 from __future__ import annotations
 
@@ -194,36 +194,6 @@ def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) 
     urgent = app.send_task("tasks.probes.echo", [3], countdown=8, priority=9)
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in (urgent, first)] == [3, 1]
     assert first.date_done < urgent.date_done
-
-
-@pytest.mark.gate
-def test_tasks_run_and_the_standby_scheduler_takes_over_while_a_host_is_lost(
-    cluster: LabCluster, app: Celery
-) -> None:
-    acquired = {host: _lock_acquired(cluster, host) for host in cluster.model.group("schedulers")}
-    standby, active = sorted(acquired, key=acquired.__getitem__)
-    with cluster.stopped(active):
-        sent = [app.send_task("tasks.compute.fibonacci", [number]) for number in range(1, 41)]
-        values = [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent]
-        eventually(
-            lambda: _lock_acquired(cluster, standby) > acquired[active],
-            every=2,
-            what="the other scheduler is active",
-            cluster=cluster,
-        )
-    assert values[:8] == [1, 1, 2, 3, 5, 8, 13, 21]
-    cluster.healthy()
-    cluster.up()  # later tests expect a converged cluster, but the host is back without queue leaders
-
-
-def _lock_acquired(cluster: LabCluster, host: str) -> float:
-    """Return the Unix time at which the host's scheduler last acquired the lock, or 0."""
-    line = cluster.on(
-        host,
-        "journalctl --namespace=clusterkit --quiet --output=short-unix --unit clusterkit-scheduler"
-        " | grep -E 'Acquired lock' | tail -1",
-    )
-    return float(line.split()[0]) if line.strip() else 0
 
 
 @pytest.fixture(scope="module")

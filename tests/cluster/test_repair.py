@@ -63,10 +63,10 @@ def no_healer_acts(cluster: LabCluster) -> Iterator[None]:
 
 
 @pytest.mark.gate
+@pytest.mark.last  # the queues' leaders move, which the next `up` would report as a change
 def test_one_repair_ends_a_power_cut_that_the_master_does_not_return_from(cluster: LabCluster) -> None:
     """The first of the surviving replicas lacks the last writes."""
     cluster.healthy()
-    assert repairs.repair(cluster) == NOTHING
     master = master_of(cluster)
 
     def hold_back_a_replica(ledger: Ledger) -> None:
@@ -78,7 +78,6 @@ def test_one_repair_ends_a_power_cut_that_the_master_does_not_return_from(cluste
         assert "repaired  the brokers" in repairs.follow_status(cluster, survivors, *CAUSES)
 
     repairs.lose_host(cluster, master, recover, before=hold_back_a_replica)
-    cluster.make("cluster-up")  # spreads the queues' leaders again, which later tests expect
 
 
 @pytest.mark.long
@@ -190,6 +189,8 @@ def test_a_slow_boot_causes_no_repair(cluster: LabCluster) -> None:
 def test_a_rotated_password_causes_no_repair(cluster: LabCluster) -> None:
     login, before = Servers(cluster.model, secrets.of(cluster.model)).api("monitor"), cluster.broker_pids()
     change = f"{CTL} change_password -- {login.user}"
+    cluster.healthy()
+    assert repairs.repair(cluster) == NOTHING
     with no_healer_acts(cluster), cluster.changed("h1", f"{change} other", f"{change} {login.password}"):
         assert checks(cluster, "h1", 4) == {"serving"}
         assert repairs.repair(cluster, code=7) == NOTHING

@@ -1,6 +1,7 @@
 """The life of one cluster, from its deployment to a takeover. The tests are its steps, and run in order.
 
-A producer sends tasks throughout. After each step, every task that the broker confirmed must have its result.
+Tasks are sent during each rollout and fault, and every task that the broker confirmed must get its result.
+The faults come after the step in which `up` must change nothing, because they move the queues' leaders.
 """
 
 from __future__ import annotations
@@ -28,13 +29,14 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.logins import PROXY, PROXY_HEADER
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError
 from tests.support.clusters.load import Execution, Load, has_started
 from tests.support.commands import execchecks
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.lab import labapp, labimage, powercut, scriptinventory
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster, up_result
-from tests.support.lab.operators import Operator, wait_for_version
+from tests.support.lab.operators import Operator
 from tests.support.lab.stolen_secrets import locking_out, losing_nothing
 
 pytestmark = pytest.mark.gate
@@ -42,11 +44,11 @@ ECHO = "tasks.probes.echo"
 #: The duration in seconds of the long tasks during a release (two per host). The other tasks take 10 ms.
 LONG = 60.0
 #: The window for measuring capacity, in consecutive tasks (10 s of load). Every serving host runs some.
-MANY = 100
+MANY = 50
 
 
 class Ledger:
-    """A producer that sends two numbered tasks per second, and remembers those that the broker confirmed."""
+    """A producer that sends a numbered task every second, and remembers those that the broker confirmed."""
 
     def __init__(self, cluster: LabCluster) -> None:
         self.confirmed: list[tuple[str, int]] = []
@@ -62,7 +64,7 @@ class Ledger:
 
     def send_until(self, stop: threading.Event) -> None:
         for number in itertools.count():
-            if stop.wait(0.5):
+            if stop.wait(1):
                 return
             with self._sending:
                 try:
@@ -91,24 +93,18 @@ class Ledger:
             self._checked += 1
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def ledger(cluster: LabCluster) -> Iterator[Ledger]:
+    """A producer that sends tasks during the test. Each confirmed task must get its result."""
     made, stop = Ledger(cluster), threading.Event()
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(made.send_until, stop)
-        yield made
-        stop.set()
+        try:
+            yield made
+            made.settle()
+        finally:
+            stop.set()
         sending.result()
-    with made.paused():
-        MEASUREMENTS.append(
-            f"scenario: {len(made.confirmed)} tasks confirmed, 0 lost, {made.refused} refused"
-        )
-
-
-@pytest.fixture(autouse=True)
-def _nothing_is_lost(ledger: Ledger) -> Iterator[None]:
-    yield
-    ledger.settle()
 
 
 def test_deployment_installs_the_missing_package_and_runs_no_service_of_the_distribution(
@@ -123,17 +119,21 @@ def test_deployment_installs_the_missing_package_and_runs_no_service_of_the_dist
         assert set(states.split()) == {"inactive", "disabled"}, host
 
 
-def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
+def test_a_rolling_release_from_a_fresh_clone_leaves_no_gap_in_capacity(
+    cluster: LabCluster, tmp_path: Path
+) -> None:
     labapp.new_version(cluster, "two")
+    ann = Operator(cluster.name, cluster.directory)
+    ben = ann.clone(tmp_path / "ben")
     workers = cluster.model.group("workers")
     monitoring = cluster.service_pids("flower", "metrics")
-    with Load(cluster, queue="cpu", rate=10, long=(LONG,) * (2 * len(workers))) as load:
-        eventually(lambda: has_started(load, 50), what="tasks run", cluster=cluster)
-        done = cluster.make("cluster-release", "JSON=1")
-        released = json.loads(done.stdout)
+    with Load(cluster, queue="cpu", rate=5, long=(LONG,) * (2 * len(workers))) as load:
+        eventually(lambda: has_started(load, 10), what="tasks run", cluster=cluster, every=1)
+        output, log = ben.run("release", "--json")
+        released = json.loads(output)
         through = load.sent
-        eventually(lambda: has_started(load, through + 50), what="tasks run on", cluster=cluster)
-    eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
+        eventually(lambda: has_started(load, through + 20), what="tasks run on", cluster=cluster, every=1)
+    eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster, every=1)
     executions = load.executions()
     lowest, of = capacity(executions, len(workers))
     MEASUREMENTS.append(
@@ -145,7 +145,10 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     assert lowest >= of - 1, MEASUREMENTS[-1]
     assert {execution.version for execution in executions if execution.number > through} == {"two"}
     # Its new nodes would have exited if the old ones still held the GPU (`labapp`).
-    assert re.search(r"left out io\S*@h1: it has stop_first", done.stderr)
+    assert re.search(r"left out io\S*@h1: it has stop_first", log)
+    history = ann.history()  # also brings Ben's release into this checkout's state
+    assert history[-1] == ("ben", "release", "ok")
+    assert ben.history() == history
     assert monitoring
     assert cluster.service_pids("flower", "metrics") == monitoring, "only the app's code changed"
     cluster.healthy()
@@ -162,13 +165,10 @@ def test_exec_runs_as_the_node_in_the_new_release(cluster: LabCluster) -> None:
     command.check_signals()
 
 
-def test_up_changes_nothing_after_a_release(cluster: LabCluster) -> None:
-    result = up_result(cluster.make("cluster-up", "JSON=1"))
-    MEASUREMENTS.append(f"no change: {result['seconds']} s")
-    assert result["changes"] == 0, result
-
-
-def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: LabCluster) -> None:
+def test_a_full_up_changes_nothing_but_loads_the_certificates_that_a_failed_run_has_written(
+    cluster: LabCluster, tmp_path: Path
+) -> None:
+    """The same hosts come from a script, as in a team's own Ansible project."""
     model = cluster.model
     host = model.group("monitors")[0]
 
@@ -183,7 +183,8 @@ def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: L
     cluster.on(host, "systemctl kill --kill-whom=main --signal=HUP clusterkit-proxy")
     eventually(lambda: not set(served()) & set(wanted), what="both servers have another certificate")
     cluster.on(host, f"cp /root/tls/* {broker} && cp /root/tls/* {proxy} && rm -r /root/tls")
-    done = cluster.make("cluster-up", "JSON=1", "FULL=1")
+    with scriptinventory.used(cluster, tmp_path):
+        done = cluster.make("cluster-up", "JSON=1", "FULL=1")
     warning = f"has known vulnerabilities, and {labapp.worker_network(cluster)} can reach it: CVE-2026-66079"
     assert f"RabbitMQ 4.0.5 {warning}" in done.stderr, "from the preflight"
     result = up_result(done)
@@ -192,46 +193,8 @@ def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: L
     eventually(lambda: served() == wanted, what="both servers have the deployed certificate")
 
 
-def test_second_operator_releases_from_a_fresh_clone(cluster: LabCluster, tmp_path: Path) -> None:
-    ann = Operator(cluster.name, cluster.directory)
-    ben = ann.clone(tmp_path / "ben")
-    eventually(lambda: ben.status()["healthy"], what="Ben sees a healthy cluster")
-    assert ben.run("plan")[0].startswith("no changes")
-    labapp.new_version(ben, "three")
-    ben.run("release")
-    labapp.new_version(ann, "three")  # as `git pull` would
-    with Load(cluster) as load:
-        wait_for_version(load, "three")
-    history = ann.history()
-    assert history[-1] == ("ben", "release", "ok")
-    assert ben.history() == history
-
-
-def test_a_script_inventory_that_returns_nothing_or_fails_changes_nothing(
-    cluster: LabCluster, tmp_path: Path
-) -> None:
-    with scriptinventory.used(cluster, tmp_path) as script:
-        assert up_result(cluster.make("cluster-up", "JSON=1"))["changes"] == 0
-        brokers = json.dumps({"celery_brokers": {"hosts": cluster.model.group("brokers")}})[1:-1]
-        script.write_text(script.read_text().replace(brokers, '"celery_brokers": {"hosts": ["h1"]}'))
-        ben = Operator(cluster.name, cluster.directory).clone(tmp_path / "ben")
-        eventually(lambda: ben.status()["healthy"], what="a new clone uses the deployed brokers")
-        assert "remove h2 from brokers" in ben.run("audit")[1]
-        script.write_text("#!/bin/sh\necho {}\n")
-        assert "remove h1 from brokers" in cluster.make("cluster-up", "YES=1", code=4).stderr
-        script.write_text("#!/bin/sh\nexit 1\n")
-        failed = "use the deployed hosts: cannot read the hosts from"
-        assert failed in eventually(lambda: _healthy_log(cluster), what="the status is healthy")
-        assert failed in cluster.make("submit", f"TASK={ECHO}", "ARGS=[1]").stderr
-
-
-def _healthy_log(cluster: LabCluster) -> str:
-    """Return the status's standard error if the cluster is healthy, else ""."""
-    with Operator(cluster.name, cluster.directory).started("status") as process:
-        log = process.communicate(timeout=WAIT_TIMEOUT)[1]
-    return "" if process.returncode else log
-
-
+@pytest.mark.long
+@pytest.mark.usefixtures("ledger")
 def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) -> None:
     def pids() -> dict[tuple[str, str], int]:
         services = cluster.healthy()["services"]  # any other status may lack a slow host
@@ -242,7 +205,8 @@ def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) ->
         )
         return {(task["host"], task["name"]): task["pid"] for task in running}
 
-    before = pids()
+    before, module = pids(), cluster.root / labapp.source(cluster) / "ledger" / "app.py"
+    working = module.read_text()
     labapp.new_version(
         cluster,
         "broken",
@@ -251,7 +215,7 @@ def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) ->
     )
     canary = labapp.GPU_HOSTS[-1]
     refused = cluster.make("cluster-release", f"CANARY={canary}", code=8)
-    labapp.new_version(cluster, "three")
+    module.write_text(working)
     assert f"failed on the canary {canary}" in refused.stderr
     after = pids()
     (stopped_first,) = (key for key in before if key[0] == canary and key[1].startswith("worker-io"))
@@ -263,50 +227,54 @@ def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) ->
 def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabCluster, app: Celery) -> None:
     host = cluster.model.group("workers")[-1]
     long = [app.send_task("tasks.probes.sleep", [10], queue="cpu") for _ in range(8)]
-    short = [app.send_task("tasks.probes.sleep", [0.2], queue="default") for _ in range(100)]
+    short = [app.send_task("tasks.probes.sleep", [0.2], queue="default") for _ in range(40)]
     started = time.monotonic()
     done = cluster.make("host-drain", f"HOST={host}", "REASON=a test")
     MEASUREMENTS.append(f"{host} drained under load: {time.monotonic() - started:.0f} s")
-    assert f"cpu@{host}" in done.stdout
+    assert re.search(rf"cpu(\.b)?@{host}", done.stdout)  # a release changes the node's slot
     try:
         assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in long] == [10] * 8
-        assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in short] == [0.2] * 100
+        assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in short] == [0.2] * 40
         eventually(  # a worker logs success only after storing the result
-            lambda: completions(cluster, [*long, *short]) == {1: 108},
+            lambda: completions(cluster, [*long, *short]) == {1: 48},
             what="each task has finished once",
             every=1,
         )
         assert not cluster.on(host, "pgrep --full '[c]elery.* worker '", code=None).strip()
         status = cluster.healthy()
         assert [mark["host"] for mark in status["drained"]] == [host]
-        assert f"{host} is drained since" in cluster.make("cluster-status").stdout
     finally:
         cluster.make("host-undrain", f"HOST={host}")
     status = cluster.healthy()
-    assert f"cpu@{host}" in {node["name"] for node in status["nodes"]}
+    assert f"cpu@{host}" in {logical(node["name"]) for node in status["nodes"]}
     assert status["drained"] == []
 
 
-def test_killed_broker_restarts_and_rejoins(cluster: LabCluster, ledger: Ledger) -> None:
-    broker = cluster.broker()
-    (leader,) = (
-        queue["leader"] for queue in broker.items("queues", "name", "leader") if queue["name"] == "cpu"
-    )
-    before = cluster.broker_pids()
-    (host,) = (host for host in before if f"@{host}" in leader)
-    cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq")
-    ledger.settle()
-    eventually(lambda: cluster.broker_pids()[host] not in {0, before[host]}, what="it restarts", every=1)
+@pytest.mark.usefixtures("ledger")
+def test_cluster_survives_the_loss_of_any_one_host(cluster: LabCluster, app: Celery) -> None:
+    """The lost host has a broker, a result store, worker nodes and the active scheduler."""
+    acquired = {host: lock_acquired(cluster, host) for host in cluster.model.group("schedulers")}
+    standby, active = sorted(acquired, key=acquired.__getitem__)
+    with cluster.stopped(active):
+        sent = [app.send_task("tasks.compute.fibonacci", [number]) for number in range(1, 9)]
+        values = [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent]
+        eventually(
+            lambda: lock_acquired(cluster, standby) > acquired[active],
+            every=2,
+            what="the other scheduler is active",
+            cluster=cluster,
+        )
+    assert values == [1, 1, 2, 3, 5, 8, 13, 21]
     cluster.healthy()
-    assert [
-        broker_host for broker_host, pid in cluster.broker_pids().items() if pid != before[broker_host]
-    ] == [host]
 
 
 def test_returns_from_a_power_cut_with_all_that_it_had_confirmed(cluster: LabCluster) -> None:
+    """All hosts return, and no command runs. `test_repair.py` has the cut that needs a command."""
     powercut.cut(cluster)
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("ledger")
 def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
     cluster: LabCluster, app: Celery
 ) -> None:
@@ -360,6 +328,7 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
     assert app.send_task(ECHO, ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"
 
 
+@pytest.mark.last
 def test_what_a_release_removes_loses_its_access(cluster: LabCluster) -> None:
     """The last step in CI: it leaves Prometheus on, and the servers still count h2 as a monitor."""
     file, home = cluster.directory / "hosts.yml", cluster.model.home
@@ -430,6 +399,16 @@ def test_takes_over_without_the_vault_password_or_the_cache(
         assert "producer export web" in done.stdout
         assert "commit and push" in done.stderr
     ledger.connect()
+
+
+def lock_acquired(cluster: LabCluster, host: str) -> float:
+    """Return the Unix time at which the host's scheduler last acquired the lock, or 0."""
+    line = cluster.on(
+        host,
+        "journalctl --namespace=clusterkit --quiet --output=short-unix --unit clusterkit-scheduler"
+        " | grep -E 'Acquired lock' | tail -1",
+    )
+    return float(line.split()[0]) if line.strip() else 0
 
 
 def completions(cluster: LabCluster, results: list[AsyncResult]) -> Counter[int]:

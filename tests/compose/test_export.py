@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import shutil
@@ -51,6 +52,11 @@ def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:
     return done.stdout
 
 
+@functools.cache
+def has_buildx() -> bool:
+    return not subprocess.run(["docker", "buildx", "version"], capture_output=True, check=False).returncode
+
+
 @dataclass(frozen=True)
 class Notes:
     """The app's folder, and the inventory of its cluster."""
@@ -72,10 +78,7 @@ class Notes:
 
     def compose(self, *arguments: str) -> str:
         # The builder of `docker build`, to share the layers of the other tests.
-        has_buildx = not subprocess.run(
-            ["docker", "buildx", "version"], capture_output=True, check=False
-        ).returncode
-        variables = {"DOCKER_BUILDKIT": str(int(has_buildx)), "WEB_PORT": str(PORT_BASE)}
+        variables = {"DOCKER_BUILDKIT": str(int(has_buildx())), "WEB_PORT": str(PORT_BASE)}
         return run(*compose_command(ROOT, lambda _: None), *arguments, cwd=self.folder, **variables)
 
     def container(self, service: str) -> dict[str, Any]:
@@ -125,11 +128,13 @@ def notes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Notes]:
 
 def test_the_task_of_a_request_reads_its_upload_and_writes_a_row(notes: Notes) -> None:
     notes.post("first")
-    eventually(lambda: "first" in notes.rows(), what="the row")
+    eventually(lambda: "first" in notes.rows(), what="the row", every=1)
 
 
 def test_scaled_workers_appear_in_flower_and_the_status_and_answer_a_ping(notes: Notes) -> None:
-    eventually(lambda: notes.flower("workers?refresh=1").keys() == NODES, what="both workers in Flower")
+    eventually(
+        lambda: notes.flower("workers?refresh=1").keys() == NODES, what="both workers in Flower", every=1
+    )
     ping = ("inspect", "ping", "--json", f"--timeout={WAIT_TIMEOUT}", f"--destination={','.join(NODES)}")
     assert json.loads(notes.compose("exec", "worker-default", "celery", "-A", "notes", *ping)).keys() == NODES
     status = json.loads(notes.clusterkit("cluster", "status", "--json"))
@@ -188,7 +193,7 @@ def test_queued_tasks_of_an_exported_project_survive_down_and_up(notes: Notes) -
     assert not texts & notes.rows()
     notes.compose("down")
     notes.compose("up", "--detach", "worker-default")
-    eventually(lambda: texts <= notes.rows(), what="the rows of the queued tasks")
+    eventually(lambda: texts <= notes.rows(), what="the rows of the queued tasks", every=1)
 
 
 @pytest.mark.long

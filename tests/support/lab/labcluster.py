@@ -144,16 +144,7 @@ class LabCluster(LocalCluster):
 
     def container(self, host: str) -> str:
         """Return the name of a host's container."""
-        found = subprocess.run(
-            [
-                *("docker", "ps", "--all", "--format", "{{.Names}}"),
-                *("--filter", f"label=clusterkit.lab={self.name}"),
-            ],
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout.split()
-        return next(name for name in found if name == host or name.endswith(f"-{host}"))
+        return machines.Lab(self.name, ROOT).container(host)
 
     def logs(self, lines: int = 15) -> str:
         done = subprocess.run(

@@ -36,6 +36,7 @@ class Ledger:
         self._cluster = cluster
         self._run = uuid.uuid4().hex
         self._numbers = itertools.count()
+        self._interval = 0.3
         #: Task id -> the result that the task must get, and the result that a caller has read.
         self.expected: dict[str, Any] = {}
         self.read: dict[str, Any] = {}
@@ -78,7 +79,7 @@ class Ledger:
         stop = threading.Event()
 
         def repeat(send: Callable[[Celery, int], None], app: Celery) -> None:
-            while not stop.wait(0.3):
+            while not stop.wait(self._interval):
                 with contextlib.suppress(ClusterkitError, TimeoutError, *AWAY):  # nothing was promised
                     send(app, next(self._numbers))
 
@@ -98,6 +99,10 @@ class Ledger:
                 stop.set()
         for thread in threads:
             thread.result()
+
+    def slow_down(self) -> None:
+        """Send each kind of work once a second. Only the moment of a cut needs much work in flight."""
+        self._interval = 1
 
     def check(self) -> None:
         """Wait for all confirmed work, and assert that nothing is lost. Remove the schedule entries."""
@@ -140,6 +145,7 @@ def cut(
         with ledger.sending():
             before()
             is_real = power.cycle(lab, hosts)
+            ledger.slow_down()
             booted, results = time.monotonic(), len(ledger.read)
             eventually(lambda: len(ledger.read) > results + 1, what="tasks run again", cluster=cluster)  # noqa: B023
             seconds = time.monotonic() - booted

@@ -13,6 +13,7 @@ from typing import Any
 
 from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
+from tests.support.commands import forkserver
 from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, eventually
 from tests.support.lab.labcluster import MEASUREMENTS, LabCluster
 from tests.support.lab.powercut import Ledger
@@ -53,7 +54,7 @@ def run(arguments: list[str], *, code: int = 0) -> str:
     done = subprocess.run(
         [str(BIN / program), *rest],
         cwd=ROOT,
-        env=ENVIRONMENT,
+        env=forkserver.environment(ENVIRONMENT),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -104,6 +105,7 @@ def lose_host(
         with explaining(cluster), ledger.sending():
             before(ledger)
             text = power.cut(lab, list(cluster.model.hosts))
+            ledger.slow_down()
             stack.callback(power.boot, lab, [lost])
             power.boot(lab, survivors)
             booted, results = time.monotonic(), len(ledger.read)
