@@ -35,7 +35,16 @@ def reply(stream: BinaryIO) -> Any:
     if line[:1] == b"-":
         raise ReplyError(text)
     if line[:1] == b"$":
-        return stream.read(int(text) + 2)[:-2].decode(errors="replace") if int(text) >= 0 else ""
+        return _bulk_string(stream, int(text))
     if line[:1] == b"*":
         return [reply(stream) for _ in range(int(text))]
     return text
+
+
+def _bulk_string(stream: BinaryIO, length: int) -> str:
+    if length < 0:  # null
+        return ""
+    data = stream.read(length + 2)
+    if len(data) < length + 2:
+        raise ConnectionError("the connection was closed by the server in the middle of a reply")
+    return data[:-2].decode(errors="replace")
