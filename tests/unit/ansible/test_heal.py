@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import importlib.util
+import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+import amqp
 import pytest
 
 from clusterkit.runtime.monitor.broker_phase import FORCE_LOAD, LAST_PEERS, QUERY, RESTART, Phase, Report
 from tests.support.fakes.brokerphases import node, output, waiting
-from tests.support.harness import eventually
+from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.servers import sharedbroker
 from tests.support.servers.sharedbroker import SharedBroker
 
 FILE = Path(__file__).parents[3] / "ansible" / "roles" / "rabbitmq" / "files" / "heal.py"
@@ -186,6 +190,30 @@ def test_restarts_and_then_rebuilds_queue_members_that_a_full_disk_has_stopped(
     assert host.run(80) == actions
 
 
+@pytest.mark.parametrize(
+    ("marks", "running", "is_single_and_was_full", "restarts"),
+    [
+        ("x" * 15, "h1 h2 h3", False, [30, 150]),
+        ("x-x-x-", "h1 h2 h3", False, []),
+        ("xxxx", "h1 h2", False, []),
+        ("xxxx", "h1 h2 h3", True, []),
+    ],
+    ids=["backs off", "not in two checks", "a peer is down", "the only copy may be damaged"],
+)
+def test_restarts_a_node_whose_forwarding_supervisor_is_missing(
+    host: Host, marks: str, running: str, is_single_and_was_full: bool, restarts: list[float]
+) -> None:
+    if is_single_and_was_full:
+        host.environment["REPLICATED"], host.disk.free = "", 0
+    host.run(10)
+    host.serve(running)
+    for mark in marks:
+        if mark == "x":
+            Path("no-forwarding").touch()
+        host.run(10)
+    assert [time for time, action in host.actions if action == "restart"] == restarts
+
+
 def test_leaves_a_single_broker_without_a_database_to_the_operator(host: Host) -> None:
     host.environment["REPLICATED"] = ""
     host.answers["h1"] = output("h1", "database stopped")
@@ -244,10 +272,18 @@ def test_restarts_a_node_that_stays_partitioned_from_reachable_nodes(
     assert host.run(10)[-1] == (70, "restart")
 
 
-def test_a_real_broker_reports_that_it_serves(heal: ModuleType) -> None:
+def evaluate_on(broker: SharedBroker, heal: ModuleType, expression: str) -> str:
+    name = broker.api.request("GET", "overview")["node"]
+    return heal.evaluate(f"{broker.model.home}/bin/rabbitmqctl", name, expression)
+
+
+def test_a_real_broker_reports_that_it_serves_and_lists_only_the_clients_listener(heal: ModuleType) -> None:
     broker = SharedBroker()
     name = broker.api.request("GET", "overview")["node"]
-    report = Report.parse(heal.evaluate(f"{broker.model.home}/bin/rabbitmqctl", name, QUERY))
+    ports = 'io:format("ports=~w~n", [lists:map(fun ranch:get_port/1, Listeners())]),'
+    printed = evaluate_on(broker, heal, heal._CLIENTS + ports + QUERY)
+    assert f"ports=[{broker.model.ports.amqp}]" in printed.splitlines()
+    report = Report.parse(printed)
     assert (report.node, report.members, report.connected) == (name, {name}, {name})
     assert report.phase in {Phase.SERVING, Phase.UNKNOWN}  # a query has 3 s, which a busy machine can miss
 
@@ -257,3 +293,32 @@ def test_detection_of_khepri_agrees_with_a_real_broker(heal: ModuleType) -> None
     flags = {flag["name"]: flag["state"] for flag in api.request("GET", "feature-flags")}
     eventually(lambda: "applications" in api.request("GET", "nodes")[0], what="the node has statistics")
     assert heal.in_khepri(api.request("GET", "nodes")[0]) is (flags.get("khepri_db") == "enabled")
+
+
+@pytest.mark.long
+def test_the_repairs_work_on_a_real_broker(heal: ModuleType, tmp_path: Path) -> None:
+    def accepts_clients() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", broker.model.ports.amqp)) == 0
+
+    with sharedbroker.private(tmp_path) as broker:
+        for watcher in (heal._SERVE_WITH_A_MAJORITY, heal._RESUME_FORWARDING):
+            assert evaluate_on(broker, heal, watcher.replace("SERVICE", str(os.getpid())))
+        # As after repeated crashes of its workers.
+        assert evaluate_on(broker, heal, "gen_server:stop(rabbit_fifo_dlx_sup, shutdown, infinity).")
+        marker = broker.model.home / "rabbitmq" / heal.NO_FORWARDING
+        eventually(marker.exists, what="the node reports the missing supervisor")
+
+        broker.api.request("PUT", "vhosts/heal", {})
+        broker.api.request("PUT", "users/client", {"password": "client", "tags": ""})
+        broker.api.request("PUT", "permissions/heal/client", {"configure": "", "write": "", "read": ""})
+        address = f"127.0.0.1:{broker.model.ports.amqp}"
+        with amqp.Connection(address, "client", "client", virtual_host="heal") as client:
+            assert evaluate_on(broker, heal, heal._REFUSE_CLIENTS)
+            with pytest.raises(amqp.ConnectionForced, match="database has stopped"):
+                client.drain_events(timeout=WAIT_TIMEOUT)
+        assert not accepts_clients()
+        assert evaluate_on(
+            broker, heal, f"{heal._CLIENTS} lists:map(fun ranch:resume_listener/1, Listeners())."
+        )
+        assert accepts_clients()

@@ -13,6 +13,8 @@
   that majority if `broker_phase` can prove whose tables are the newest.
 * Two quick elections can leave a queue's leader without the process that forwards its delayed tasks and dead
   letters (rabbitmq-server #16203, fixed in 4.2.7 and 4.3.1). This script starts it, as an election would.
+* The supervisor of those processes exits for good after repeated crashes (rabbitmq-server #16652). Each queue
+  member that then becomes a leader on the node crashes too. This script restarts the node.
 
 The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
 USER and PASSWORD (for the management API), CA (a file, or empty), COMMAND (rabbitmqctl), REPLICATED
@@ -54,34 +56,41 @@ RESTART_TIMEOUT = 120.0
 MAX_BACK_OFF = 3600.0
 # With fewer free bytes, a write may have failed. Then the queue members are watched for some seconds.
 FULL, AFTERMATH = 64 * 2**20, 900.0
+# A file in the node's directory, which `_RESUME_FORWARDING` writes for as long as the supervisor is missing.
+NO_FORWARDING = "no-forwarding"
 
 _REACHABLE = (
     "Running = [atom_to_list(N) || N <- nodes(), rpc:call(N, rabbit, is_running, []) == true],"
     " io:put_chars([[Name, 10] || Name <- Running])."
 )
+# Defines two functions without `rabbit_networking`'s helpers: its list of listeners is new in 4.2, and in
+# 3.10, it needs the database to find a listener or to close a connection.
+_CLIENTS = """
+Listeners = fun() -> [Name || {Name, #{protocol := rabbit_connection_sup}} <- maps:to_list(ranch:info())] end,
+Refuse = fun(Reason) ->
+    [catch ranch:suspend_listener(Listener) || Listener <- Listeners()],
+    Clients = rabbit_networking:local_connections(),
+    length([spawn(fun() -> catch rabbit_reader:shutdown(Client, Reason) end) || Client <- Clients])
+end,
+"""
 # Runs inside the node, because clients wait only 15 s for a confirm and a CLI call can take longer on a busy
 # host. It acts after three consecutive checks of up to 2 s each, and exits with this service. Its state is
 # kept in the node and resets when the node restarts. A drained node's listeners stay suspended.
-_SERVE_WITH_A_MAJORITY = """
-Listeners = fun() ->
-    lists:append([rabbit_networking:ranch_refs_of_protocol(Name) || Name <- [amqp, 'amqp/ssl']])
-end,
+_SERVE_WITH_A_MAJORITY = f"""{_CLIENTS}
 Serve = fun
     (true) ->
         rabbit_maintenance:is_being_drained_local_read(node())
             orelse [ranch:resume_listener(Listener) || Listener <- Listeners()],
         logger:warning("This node has a majority again, and takes clients");
     (false) ->
-        [ranch:suspend_listener(Listener) || Listener <- Listeners()],
-        Close = fun(Client) -> rabbit_networking:close_connection(Client, "the node has no majority") end,
-        [spawn(fun() -> Close(Client) end) || Client <- rabbit_networking:local_connections()],
+        Refuse("the node has no majority"),
         logger:warning("This node has no majority: its clients are sent to the others")
 end,
 Watch = fun Poll(Wrong) ->
     timer:sleep(500),
     filelib:is_dir("/proc/SERVICE") orelse exit(normal),
     Members = rabbit_nodes:list_members(),
-    Answers = [Node || {ok, Node} <- erpc:multicall(Members, erlang, node, [], 1500)],
+    Answers = [Node || {{ok, Node}} <- erpc:multicall(Members, erlang, node, [], 1500)],
     Majority = 2 * length(Answers) > length(Members),
     case application:get_env(rabbit, clusterkit_serves, true) of
         Serves when Serves == Majority; Members == [] -> Poll(0);
@@ -119,6 +128,8 @@ end,
 Watch = fun Poll(Before) ->
     timer:sleep(5000),
     filelib:is_dir("/proc/SERVICE") orelse exit(normal),
+    whereis(rabbit_fifo_dlx_sup) == undefined andalso rabbit_boot_state:get() == ready
+        andalso prim_file:write_file(filename:join(os:getenv("HOME"), "NO_FORWARDING"), <<>>),
     Now = try Stranded() catch _:_ -> [] end,
     [catch Resume(Name) || Name <- Now, lists:member(Name, Before)],
     Poll(Now)
@@ -128,14 +139,11 @@ spawn(fun() ->
     group_leader(whereis(init), self()),
     Watch([])
 end).
-"""
+""".replace("NO_FORWARDING", NO_FORWARDING)
 # The flag keeps the phase at `database stopped`, so that a restart opens the listeners again.
-_REFUSE_CLIENTS = """
+_REFUSE_CLIENTS = f"""{_CLIENTS}
 application:set_env(rabbit, clusterkit_refuses, true),
-[catch lists:map(fun ranch:suspend_listener/1, rabbit_networking:ranch_refs_of_protocol(Name))
- || Name <- [amqp, 'amqp/ssl']],
-Close = fun(Client) -> rabbit_networking:close_connection(Client, "the node's database has stopped") end,
-length([spawn(fun() -> Close(Client) end) || Client <- rabbit_networking:local_connections()]).
+Refuse("the node's database has stopped").
 """
 
 
@@ -148,6 +156,11 @@ def nodes_to_rejoin(own: str, nodes: list[dict[str, Any]]) -> set[str]:
     # In an even split, the side with the first node name keeps running.
     smaller = len(seen) < len(gone) or (len(seen) == len(gone) and min(seen) > min(gone))
     return gone if smaller else set()
+
+
+def all_work(nodes: list[dict[str, Any]]) -> bool:
+    """Return whether the API lists ``nodes``, and each of them runs and has disk space."""
+    return bool(nodes) and all(node.get("running") and not node.get("disk_free_alarm") for node in nodes)
 
 
 def query_api(environment: dict[str, str], path: str) -> Any:
@@ -205,7 +218,7 @@ class Healer:
     def __init__(self, environment: dict[str, str]) -> None:
         self._environment, self._node = environment, environment["NODE"]
         self._phase = Phase.UNKNOWN
-        self._partitioned_checks = self._stopped_member_checks = 0
+        self._partitioned_checks = self._stopped_member_checks = self._no_forwarding_checks = 0
         self._restarted_at = self._full_at = -math.inf
         self._installed_at: dict[str, float] = {}
         self._back_off = 0.0
@@ -236,6 +249,7 @@ class Healer:
         self._publish(previous)
         self._boot_majority(report)
         self._restore_members(own, nodes)
+        self._restore_forwarding(nodes)
         if report.phase is Phase.DATABASE_STOPPED:
             self._restore_database(report, is_confirmed=previous is report.phase)
         elif has_api and in_khepri(own):
@@ -283,7 +297,7 @@ class Healer:
         is_safe = (
             time.monotonic() - self._full_at < AFTERMATH
             and len(nodes) >= quorum_members.REDUNDANT
-            and all(node.get("running") and not node.get("disk_free_alarm") for node in nodes)
+            and all_work(nodes)
         )
         stopped = self._stopped_members([node["name"] for node in nodes]) if is_safe else {}
         self._stopped_member_checks = self._stopped_member_checks + 1 if stopped.keys() == {self._node} else 0
@@ -296,6 +310,19 @@ class Healer:
             for queue in stopped[self._node]:
                 self._rebuild(queue, unregister=unregister)
         self._stopped_member_checks = 0
+
+    def _restore_forwarding(self, nodes: list[dict[str, Any]]) -> None:
+        """Restart the node if two consecutive checks find `NO_FORWARDING`, and all nodes work."""
+        try:
+            Path(NO_FORWARDING).unlink()
+        except OSError:
+            self._no_forwarding_checks = 0
+            return
+        self._no_forwarding_checks += 1
+        # After a full disk, a restart can lose a single broker's only copy of a damaged queue.
+        is_safe = all_work(nodes) and (self._environment["REPLICATED"] or self._full_at == -math.inf)
+        if self._no_forwarding_checks > 1 and is_safe:
+            self._restart("the supervisor that forwards delayed tasks and dead letters has exited")
 
     def _stopped_members(self, running: list[str]) -> dict[str, list[dict[str, Any]]]:
         """Return, by node, the queues whose member on it is down."""
