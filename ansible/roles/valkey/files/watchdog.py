@@ -3,6 +3,7 @@
 A restart loses the replication offset, so Sentinel could promote a server that lacks confirmed writes. A
 server therefore starts with `replica-priority 0`. The watchdog raises that once the server replicates and has
 that data on disk, or once the master is lost and `store_election` proves that no confirmed write is missing.
+The priority returns to 0 if the replica falls behind. A second thread runs the `fence`, which cannot wait.
 
 start.sh runs this script in the server's directory: once before the server starts, and then with the
 server's process ID, until that process ends.
@@ -19,21 +20,31 @@ import signal
 import socket
 import ssl
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import fence
 import resp
 import store_election
 import trim_aof
 from store_election import MARK, PROMOTABLE, Phase, Position, RefusedError, Sentinel, Store
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 #: Seconds between two marks, and to wait for a connection or a reply.
 _INTERVAL, _TIMEOUT = 1.0, 2.0
+#: Seconds between two checks of the fence, and for a Sentinel's reply in one. The fence has 3 s to close.
+_FENCE_INTERVAL = 0.5
+#: Seconds without data from the master after which a link is dead. A master pings its replicas every 10 s.
+_MAX_IDLE = 15
+#: Seconds that a replica with a dead link stays promotable. After 50 s, some Sentinels would skip it, while
+#: its priority prevents the election of another.
+_STALE_AFTER = 30.0
 _SETTINGS = Path("valkey.conf")
 
 
@@ -54,8 +65,8 @@ class Options:
 class Connection:
     """A connection to a server or a Sentinel. It opens on first use, and again after an error."""
 
-    def __init__(self, address: str, port: int, options: Options) -> None:
-        self._address, self._port, self._options = address, port, options
+    def __init__(self, address: str, port: int, options: Options, timeout: float) -> None:
+        self._address, self._port, self._options, self._timeout = address, port, options, timeout
         self._stream: Any = None
 
     def __call__(self, *words: object) -> Any:
@@ -74,7 +85,7 @@ class Connection:
 
     def _open(self) -> None:
         context = ssl.create_default_context(cafile="tls/ca.pem") if self._options.tls else None
-        with socket.create_connection((self._address, self._port), _TIMEOUT) as plain:
+        with socket.create_connection((self._address, self._port), self._timeout) as plain:
             connection = context.wrap_socket(plain, server_hostname=self._address) if context else plain
             with connection:  # the stream keeps the socket open
                 self._stream = connection.makefile("rwb")
@@ -92,13 +103,16 @@ class Connection:
 
 
 class Watchdog:
-    """Looks after the local server; `step` is one round."""
+    """Looks after the local server; `step` and `step_fence` are one round each. It is not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, sentinel_timeout: float = _TIMEOUT) -> None:
+        self._sentinel_timeout = sentinel_timeout
+        self._fence = fence.Fence(self.log)
         self._options: Any = None
         self._connections: dict[tuple[str, int], Connection] = {}
-        #: The priority is raised only once, so an operator's own setting stays.
-        self._is_starting = True
+        #: The priority is raised only after a start or a dead link, so an operator's own setting stays.
+        self._is_catching_up = True
+        self._current_at = time.monotonic()
         self._lost_since: float | None = None
         self._counted: dict[tuple[str, str], int | None] = {}
         self._logged = ""
@@ -137,22 +151,39 @@ class Watchdog:
             return
         if own.phase != Phase.SERVING:
             return
+        if self._is_stale(own):
+            self._forbid_promotion()
+            return
         if own.is_master:
             self._mark(own)
         elif not own.is_linked:
             self._report(own)
             self._elect(lost_since or time.monotonic())
-        if self._is_starting and self._has_current_data(own):
+        if self._is_catching_up and self._has_current_data(own):
             self._allow_promotion()
+
+    def step_fence(self) -> None:
+        """Close or open the server's fence."""
+        options = self._options
+
+        def ask_at_once() -> list[Sentinel]:
+            with ThreadPoolExecutor(len(options.addresses)) as threads:
+                return list(filter(None, threads.map(self._sentinel, options.addresses)))
+
+        with contextlib.suppress(OSError):  # the server is starting, or Sentinel has just changed its role
+            self._fence.step(self._execute, ask_at_once, len(options.addresses), options.port)
 
     def log(self, message: str) -> None:
         """Write ``message`` to the server's log, unless it repeats the last one."""
         if message != self._logged:
             self._logged = message
-            print(f"watchdog: {message}", flush=True)  # noqa: T201
+            with contextlib.suppress(OSError):  # the log's disk may be full
+                print(f"watchdog: {message}", flush=True)  # noqa: T201
 
     def _connection(self, address: str, port: int) -> Connection:
-        return self._connections.setdefault((address, port), Connection(address, port, self._options))
+        timeout = self._sentinel_timeout if port == self._options.sentinel_port else _TIMEOUT
+        connection = Connection(address, port, self._options, timeout)
+        return self._connections.setdefault((address, port), connection)
 
     def _execute(self, *words: object) -> Any:
         return self._connection(self._options.address, self._options.port)(*words)
@@ -160,20 +191,38 @@ class Watchdog:
     def _store(self, address: str) -> Store:
         return store_election.ask_store(address, self._connection(address, self._options.port))
 
+    def _sentinel(self, address: str) -> Sentinel | None:
+        connection = self._connection(address, self._options.sentinel_port)
+        return store_election.ask_sentinel(address, connection, self._options.master_name)
+
     def _sentinels(self) -> Iterator[Sentinel]:
-        """Yield the Sentinels that answer, the local one first."""
+        """Iterate over the Sentinels that answer, the local one first."""
         options = self._options
-        for address in sorted(options.addresses, key=lambda other: other != options.address):
-            connection = self._connection(address, options.sentinel_port)
-            if sentinel := store_election.ask_sentinel(address, connection, options.master_name):
-                yield sentinel
+        addresses = sorted(options.addresses, key=lambda other: other != options.address)
+        return filter(None, map(self._sentinel, addresses))
+
+    def _is_stale(self, own: Store) -> bool:
+        """Return whether this promotable replica has been missing writes for `_STALE_AFTER` seconds."""
+        is_candidate = own.priority and not own.is_master
+        if is_candidate and time.monotonic() - self._current_at > _STALE_AFTER:
+            return True
+        if not is_candidate or self._misses_nothing():
+            self._current_at = time.monotonic()
+        return False
+
+    def _misses_nothing(self) -> bool:
+        if _is_receiving(store_election.fields(self._execute("INFO", "replication"))):
+            return True
+        # Such a master is fenced and confirms nothing, however long its failover takes.
+        suspecting = sum(sentinel.suspects_master for sentinel in self._sentinels())
+        return suspecting > len(self._options.addresses) // 2
 
     def _has_current_data(self, own: Store) -> bool:
         info = store_election.fields(self._execute("INFO", "replication", "persistence"))
         has_replica = any("state=online" in value for value in info.values())
         if "1" in {info["aof_rewrite_in_progress"], info["aof_rewrite_scheduled"]}:
             return False
-        if info.get("master_link_status") != "up" and not (own.is_master and has_replica):
+        if not _is_receiving(info) and not (own.is_master and has_replica):
             return False
         # Servers that have missed a failover still replicate the former master.
         latest = store_election.newest(list(self._sentinels()))
@@ -181,7 +230,14 @@ class Watchdog:
 
     def _allow_promotion(self) -> None:
         self._execute("CONFIG", "SET", "replica-priority", PROMOTABLE)
-        self._is_starting = False
+        self._is_catching_up = False
+
+    def _forbid_promotion(self) -> None:
+        self._execute("CONFIG", "SET", "replica-priority", 0)
+        self._is_catching_up = True
+        self.log(
+            "this replica has lost its link to the master, and cannot be promoted until it has caught up"
+        )
 
     def _mark(self, own: Store) -> None:
         sentinel = next(self._sentinels(), None)
@@ -220,12 +276,28 @@ class Watchdog:
             self._allow_promotion()
 
 
+def _is_receiving(info: dict[str, str]) -> bool:
+    """Return whether ``info``, the reply to INFO, is that of a replica with a working link."""
+    return 0 <= int(info.get("master_last_io_seconds_ago", -1)) <= _MAX_IDLE
+
+
 def _is_running(process: int) -> bool:
     try:
         os.kill(process, 0)
     except OSError:
         return False
     return True
+
+
+def _repeat(watchdog: Watchdog, step: Callable[[], None], interval: float, server: int) -> None:
+    """Call ``step`` every ``interval`` seconds, until the process ``server`` ends."""
+    while _is_running(server):
+        try:
+            watchdog.read_options()
+            step()
+        except Exception as error:  # noqa: BLE001 - nothing restarts the watchdog
+            watchdog.log(f"{type(error).__name__}: {error}")
+        time.sleep(interval)
 
 
 def main() -> None:
@@ -236,14 +308,9 @@ def main() -> None:
         watchdog.step_down()
         return
     server = int(sys.argv[1])
-    while _is_running(server):
-        try:
-            watchdog.read_options()
-            watchdog.step(server)
-        except Exception as error:  # noqa: BLE001 - nothing restarts the watchdog
-            with contextlib.suppress(OSError):  # the log's disk may be full
-                watchdog.log(f"{type(error).__name__}: {error}")
-        time.sleep(_INTERVAL)
+    fencer = Watchdog(sentinel_timeout=_FENCE_INTERVAL)
+    threading.Thread(target=_repeat, args=(fencer, fencer.step_fence, _FENCE_INTERVAL, server)).start()
+    _repeat(watchdog, lambda: watchdog.step(server), _INTERVAL, server)
 
 
 if __name__ == "__main__":

@@ -125,16 +125,17 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "replication",
-        "A replica connecting to its master, and the watchdog that marks and compares the servers' positions",
-        f"{_CONNECTION} +psync +replconf +info +client|list +config|get +config|set"
+        "A replica connecting to its master, and the watchdog that fences replicas and compares positions",
+        f"{_CONNECTION} +psync +replconf +replicaof +info +client|list +config|get +config|set"
         f" (~{store_election.MARK} +get +set)",
         "+sentinel|master",
     ),
     ResultAcl(
         "sentinel",
         "A Sentinel connecting to the servers and to other Sentinels",
+        # Valkey 9.0.0 sends FAILOVER ABORT with every promotion (valkey #2780).
         "&__sentinel__:hello +ping +info +role +multi +exec +publish +subscribe +slaveof +replicaof"
-        " +config|rewrite +client|setname +client|kill +script|kill",
+        " +failover +config|rewrite +client|setname +client|kill +script|kill",
         "&__sentinel__:hello +ping +publish +client|setname +sentinel|is-master-down-by-addr",
     ),
 )

@@ -24,6 +24,8 @@ MARK: Final = "clusterkit:position"
 PROMOTABLE: Final = 100
 #: The user of the watchdogs.
 USER: Final = "replication"
+#: The part of `down-after-milliseconds` after which a Sentinel suspects a silent master: 2 s of 5 s.
+_SUSPICION: Final = 0.4
 _MARK_VALUE: Final = re.compile(r"(\d+) (\d+)")
 
 #: Sends a command, and returns the unparsed reply as text or a list. Raises `RefusedError` or OSError.
@@ -95,6 +97,10 @@ class Sentinel:
     master: str
     epoch: int
     is_master_down: bool
+    suspects_master: bool = False
+    """Whether it calls the master down, or will soon unless the master replies."""
+    is_failing_over: bool = False
+    """Whether it leads a failover, or is a candidate for that."""
 
 
 @dataclass(frozen=True)
@@ -153,7 +159,19 @@ def ask_sentinel(address: str, execute: Execute, name: str) -> Sentinel | None:
     except (RefusedError, OSError):
         return None
     state = dict(zip(words[::2], words[1::2], strict=True))
-    return Sentinel(address, state["ip"], int(state["config-epoch"]), "s_down" in state["flags"].split(","))
+    flags = state["flags"].split(",")
+    # As in `sentinelCheckSubjectivelyDown`: the age of the oldest unanswered ping, if one could be sent.
+    silence = int(state["last-ping-sent"])
+    if not silence and "disconnected" in flags:
+        silence = int(state["last-ok-ping-reply"])
+    return Sentinel(
+        address,
+        state["ip"],
+        int(state["config-epoch"]),
+        is_master_down="s_down" in flags,
+        suspects_master="s_down" in flags or silence > _SUSPICION * int(state["down-after-milliseconds"]),
+        is_failing_over="failover_in_progress" in flags,
+    )
 
 
 def newest(sentinels: Sequence[Sentinel]) -> Sentinel | None:

@@ -2,10 +2,10 @@
 
 The role elects the first master among the hosts, so it runs on all of them or on none.
 
-The watchdog allows a server's promotion as the user `replication`, which therefore may run `CONFIG SET`:
-an ACL cannot allow only one setting. That password is only on store hosts, beside Sentinel's, which can
-already replace a server's data. No start runs `valkey-check-aof --fix`, because it would also cut a file off
-at damage in its middle.
+The watchdog fences a server and allows its promotion as the user `replication`, which therefore may run
+`REPLICAOF` and `CONFIG SET`: an ACL cannot allow only one setting. That password is only on store hosts,
+beside Sentinel's, which can already replace a server's data. No start runs `valkey-check-aof --fix`, because
+it would also cut a file off at damage in its middle.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ lazy from clusterkit.ops.state.credentials.secrets import Secrets
 _MASTER_NAME: Final = "results"
 _USER: Final = "clusterkit-results"
 #: The watchdog, and the modules that it imports besides `trim_aof.py`.
-WATCHDOG_FILES: Final = ("watchdog.py", "store_election.py", "resp.py")
+WATCHDOG_FILES: Final = ("watchdog.py", "fence.py", "store_election.py", "resp.py")
 #: Seconds for which the replicas wait for a lost master, whose host may only be slow to boot.
 _MASTER_WAIT: Final = 60
 

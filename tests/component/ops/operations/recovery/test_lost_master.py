@@ -20,10 +20,17 @@ from tests.support.servers.storehosts import NEVER, StoreHosts
 
 
 @pytest.fixture
-def hosts(inventory, monkeypatch):
+def stale_after():
+    """The seconds for which h3 stays promotable without a link."""
+    return NEVER
+
+
+@pytest.fixture
+def hosts(inventory, monkeypatch, stale_after):
     monkeypatch.setattr(checks, "services", lambda _: ())  # no service manager runs these servers
     hosts = StoreHosts(inventory)
     try:
+        hosts.edit("h3", "watchdog.py", r"(?<=_STALE_AFTER = )[\d.]+", str(stale_after))
         hosts.boot(*hosts.names, down_after_ms=NEVER)
         hosts.settle(*hosts.names)
         hosts.confirm(3)
@@ -84,6 +91,31 @@ def test_the_hosts_replace_a_lost_master_by_themselves(hosts):
     hosts.boot("h2", "h3", master_wait=0)
     assert hosts.lost(hosts.settle("h2", "h3")) == []
     assert "127.0.0.3 replaces it" in (hosts.folder("h3") / "server.log").read_text()
+
+
+@pytest.mark.parametrize("stale_after", [3])
+def test_a_replica_with_a_dead_link_is_not_promoted_over_a_newer_one(hosts):
+    def priority():
+        replicas = hosts.run_sentinel("h3", "SENTINEL", "REPLICAS", "results")
+        states = (dict(zip(words[::2], words[1::2], strict=True)) for words in replicas)
+        return next(state["slave-priority"] for state in states if state["ip"] == "127.0.0.3")
+
+    hosts.run_sentinel("h3", "SENTINEL", "DEBUG", "info-period", 200)
+    hosts.run("h1", "ACL", "SETUSER", "replication", "-psync")
+    hosts.run("h3", "CLIENT", "KILL", "TYPE", "master")
+    hosts.confirm(20)
+    wait_until(
+        "h3 cannot be promoted", lambda: hosts.run("h3", "CONFIG", "GET", "replica-priority")[1] == "0"
+    )
+    wait_until("its Sentinel knows that", lambda: priority() == "0")
+    assert len(hosts.lost("h3")) == 20
+
+    # h2 restarts with every write, and so with priority 0.
+    hosts.cut("h1", "h2")
+    hosts.run_sentinel("h3", "SENTINEL", "SET", "results", "down-after-milliseconds", 2_000)
+    hosts.boot("h2", master_wait=0)
+    assert hosts.settle("h2", "h3") == "h2"
+    assert hosts.lost("h3") == []
 
 
 def test_a_former_master_with_unconfirmed_writes_does_not_win(hosts):

@@ -501,6 +501,11 @@ def test_acl_denies_commands_outside_the_role(store: Store, role: str, act: tupl
         run(store.admin(store.addresses[0], user=role), *act)
 
 
+def test_sentinel_may_send_the_abort_with_which_valkey_9_0_0_promotes(store: Store) -> None:
+    with pytest.raises(redis.exceptions.ResponseError, match="No failover in progress"):
+        store.admin(store.addresses[0], user="sentinel").execute_command("FAILOVER", "ABORT")
+
+
 def test_producer_without_results_can_send_canvases_but_not_read(
     store: Store,
 ) -> None:

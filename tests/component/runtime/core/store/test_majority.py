@@ -1,15 +1,13 @@
 """A store of five hosts confirms only what a majority has."""
 
-import itertools
 import signal
-import threading
 
 import pytest
 
 from clusterkit.runtime.core.store.confirmation import NotConfirmedError
 from clusterkit.runtime.core.store.replication import wait_for_replicas
-from tests.support.harness import WAIT_TIMEOUT
 from tests.support.servers.resultstore import running, wait_until
+from tests.support.servers.storeledger import Ledger
 
 
 @pytest.fixture
@@ -31,36 +29,10 @@ def send(store, addresses, number):
         store.processes[address].send_signal(number)
 
 
-class Ledger(threading.Thread):
-    """Stores numbered results as a worker does, and lists those that the store has confirmed."""
-
-    def __init__(self, store, name):
-        super().__init__(name=name, daemon=True)
-        self.backend, self.confirmed, self.done = store.app("worker").backend, [], threading.Event()
-        self.start()
-
-    def run(self):
-        for number in itertools.count():
-            task_id = f"{self.name}-{number}"
-            if self.name == "general":
-                self.backend.store_result(task_id, number, "SUCCESS")
-                self.confirmed.append(task_id)
-            elif self.backend.try_write(self.backend.get_key_for_task(task_id), "{}"):
-                self.confirmed.append(task_id)
-            else:
-                self.backend.client.ping()  # `try_write` needs an open connection
-            if self.done.wait(0.01):
-                return
-
-    def advance(self):
-        wanted = len(self.confirmed) + 50
-        wait_until("more writes are confirmed", lambda: len(self.confirmed) >= wanted)
-
-
 def test_a_master_and_one_replica_that_are_cut_off_lose_no_confirmed_write(store):
     master = store.master()
     partner, *majority = (address for address in store.addresses if address != master)
-    ledgers = [Ledger(store, name) for name in ("general", "fast")]
+    ledgers = [Ledger(store.app("worker").backend, name) for name in ("general", "fast")]
     for ledger in ledgers:
         ledger.advance()
 
@@ -81,9 +53,7 @@ def test_a_master_and_one_replica_that_are_cut_off_lose_no_confirmed_write(store
     wait_until("the failover", lambda: sentinel.sentinel_get_master_addr_by_name("results")[0] in majority)
     for ledger in ledgers:
         ledger.advance()
-        ledger.done.set()
-        ledger.join(WAIT_TIMEOUT)
+        ledger.finish()
 
     elected = store.admin(sentinel.sentinel_get_master_addr_by_name("results")[0])
-    confirmed = [task_id for ledger in ledgers for task_id in ledger.confirmed]
-    assert [task_id for task_id in confirmed if not elected.exists(f"celery-task-meta-{task_id}")] == []
+    assert [ledger.lost(elected) for ledger in ledgers] == [[], []]
