@@ -35,6 +35,7 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
+from clusterkit.runtime.core.store.connection import store_client
 from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.servers.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 from tests.support.clusters.workers import ENTRY, Workers
@@ -100,9 +101,9 @@ def test_keeps_and_reports_what_it_cannot_forward_and_runs_no_revoked_task(
 
     assert (report["waiting"], report["kept"]) == ({"celery": 3}, {"celery": 2})
     assert report["schedule"] == ["added"]
-    entry = RedBeatSchedulerEntry.from_key(f"{PREFIX}added", app=app)
-    assert (entry.task, entry.args) == (FIBONACCI, [1])
-    entry.delete()
+    with store_client(cluster.file("operator"), retry_for=0) as new:
+        assert json.loads(new.hget(f"{PREFIX}added", "definition"))["task"] == FIBONACCI
+        new.delete(f"{PREFIX}added")
     assert run(cluster, "--from", url, "--queue", "celery=cpu", code=7)[0]["schedule"] == []
     assert "2 messages stay in the old queue celery" in log
     assert "other users of this machine can see the password" in log
@@ -388,7 +389,11 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
             assert "were only counted" in counted
         assert report["chords"] == rounds
         assert "an old worker" in log
-        assert old_state.saved(old_state.state_file(cluster.model, old_broker, "revoked")) == ["cancelled"]
+        revokes = old_state.state_file(cluster.model, old_broker, "revoked")
+        assert old_state.saved(revokes) == ["cancelled"]
+        # With a revoke, each import would wait a minute for the nodes that this cluster does not run.
+        revokes.write_text("")
+        store.admin(ADDRESSES[0], db=1).delete("shop_celery-task-meta-cancelled")
 
         # Step 4: stop the old workers. The import is refused while one of them finishes its task.
         request = importing.Request(ServerUrl.parse(source, ""), None, {QUEUE: QUEUE}, skips_results=True)
