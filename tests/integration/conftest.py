@@ -5,6 +5,7 @@ A test file's markers say which cluster it needs; tests/README.md lists them.
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,17 +15,34 @@ from celery import Celery
 
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import vacated
-from tests.support.harness import PORT_BASE, LocalCluster, new_cluster
+from tests.support.harness import PORT_BASE, LocalCluster, kill_all, new_cluster
 from tests.support.servers.postgres import Postgres, postgres
+from tests.support.suite.groups import group_of
+
+_SHARED = pytest.StashKey[LocalCluster]()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
+    """Stop the shared cluster after the last test of its group: an idle cluster uses 5 % of a core."""
+    try:
+        yield
+    finally:
+        is_last = nextitem and group_of(nextitem) != group_of(item)
+        if is_last and (cluster := item.config.stash.get(_SHARED, None)) and cluster.processes():
+            cluster.deployed = ""
+            cluster.make("cluster-down")
 
 
 @pytest.fixture(scope="package")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def shared(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """The shared cluster, with whichever settings were deployed last."""
     cluster = new_cluster(f"itest{PORT_BASE}", tmp_path_factory.mktemp("clusters"))
     cluster.remove_leftovers()
+    pytestconfig.stash[_SHARED] = cluster
     yield cluster
-    cluster.make("cluster-destroy", "YES=1")
+    kill_all(cluster.home)
+    shutil.rmtree(cluster.home, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")
