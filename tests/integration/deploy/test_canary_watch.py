@@ -1,4 +1,4 @@
-"""The canary check on real worker nodes, without a deployment. `test_releases.py` has the whole rollout."""
+"""The canary check on real worker nodes, without a deployment. `test_release_scenario.py` has the rest."""
 
 from __future__ import annotations
 

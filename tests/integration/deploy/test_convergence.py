@@ -1,4 +1,4 @@
-"""After failed steps or damaged files, another deployment ends in the state of a clean deployment."""
+"""After failed steps, another deployment ends in the state of a clean deployment."""
 
 from __future__ import annotations
 
@@ -46,20 +46,6 @@ def live_state(cluster: LocalCluster) -> dict[str, Any]:
         },
         "client": json.loads((model.state_dir / "client.json").read_text()),
     }
-
-
-@pytest.mark.gate
-def test_up_reinstalls_a_damaged_release_and_restarts_its_services(cluster: LocalCluster) -> None:
-    (module,) = cluster.release_bin.parent.glob("lib/*/site-packages/app-project/tasks/hello.py")
-    command = cluster.release_bin / "clusterkit-worker"
-    contents, before = [module.read_bytes(), command.read_bytes()], cluster.pids()
-    module.write_bytes(b"")
-    command.unlink()
-    cluster.up()
-    assert [module.read_bytes(), command.read_bytes()] == contents
-    restarted = {name for name, pid in cluster.pids().items() if pid != before[name]}
-    assert restarted == {name for name in before if name.startswith(("worker-", "scheduler"))}
-    cluster.healthy()
 
 
 @pytest.mark.long

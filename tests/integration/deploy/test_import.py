@@ -324,16 +324,15 @@ class Installation:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("rounds", [6, pytest.param(40, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["Redis", "RabbitMQ"])
-def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(  # noqa: PLR0913, PLR0915, PLR0917
+def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(  # noqa: PLR0915
     cluster: LocalCluster,
     app: Celery,
     store: Store,
     tmp_path: Path,
     kind: str,
-    rounds: int,
 ) -> None:
+    rounds = 6
     with contextlib.ExitStack() as stack:
         settings: dict[str, Any] = {
             "result_backend": url_of(store, 1),

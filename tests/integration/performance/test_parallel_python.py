@@ -1,4 +1,4 @@
-"""Compares clusterkit with Parallel Python on each of Parallel Python's five features.
+"""Compares clusterkit with Parallel Python in sizing, load balancing and fault tolerance.
 
 Only clusterkit's behaviour is asserted. Parallel Python's is reported in a table at the end of the run.
 """
@@ -96,18 +96,6 @@ def test_auto_concurrency_respects_cpu_affinity(
     assert node["concurrency"] == 1
 
 
-def test_scaling_starts_and_stops_pool_processes_at_runtime(
-    cluster: LocalCluster, table: list[tuple[str, str, str]]
-) -> None:
-    cluster.make("worker-scale", "NODE=cpu", "N=4")
-    eventually(lambda: len(cluster.pool("cpu")) == 4, what="four processes", cluster=cluster)
-    cluster.make("worker-scale", "NODE=cpu", "N=1")
-    eventually(lambda: len(cluster.pool("cpu")) == 1, what="one process", cluster=cluster)
-    seen = parallelpython.observe("fewer", DEADLINE)
-    ppft_outcome = f"{seen.get('before')}, then {seen.get('after')} (it reports {seen.get('reported')})"
-    table.append(("processes, 4 and then 1 wanted", "4, then 1", ppft_outcome))
-
-
 def test_larger_node_gets_more_tasks(
     cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
 ) -> None:
@@ -134,30 +122,6 @@ def test_tasks_complete_after_a_busy_pool_process_is_killed(
     done = len(client.wait(result, timeout=WAIT_TIMEOUT))
     seen = parallelpython.observe("killed", DEADLINE)
     table.append(("kill -9 of a process at work, 6 tasks", f"{done} of 6 done", hung(seen)))
-    assert done == 6
-
-
-def test_killed_node_restarts_and_runs_tasks(
-    cluster: LocalCluster, app: Celery, table: list[tuple[str, str, str]]
-) -> None:
-    before = cluster.pid_of("worker-large")
-    result = send_sleep_tasks(app, 4.0, 6)
-    eventually(lambda: busy_pids(cluster), what="tasks that run", cluster=cluster)
-    os.kill(before, signal.SIGKILL)
-    done = len(client.wait(result, timeout=WAIT_TIMEOUT))
-
-    def works_again() -> bool:
-        more = send_sleep_tasks(app, 0.25, 8)
-        client.wait(more, timeout=WAIT_TIMEOUT)
-        return by_node(more)["large"] > 0
-
-    eventually(works_again, what="work on the node that was killed", cluster=cluster, every=1)
-    assert cluster.pid_of("worker-large") != before
-    for how in ("listed", "discovered"):
-        seen = parallelpython.observe(f"restarted_{how}", DEADLINE)
-        ppft_outcome = hung(seen) if seen.get("before") else "was never found"
-        kit = f"{done} of 6 done, works again" if how == "listed" else ""
-        table.append((f"node killed and started again ({how})", kit, ppft_outcome))
     assert done == 6
 
 

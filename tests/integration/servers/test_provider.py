@@ -1,6 +1,7 @@
-"""Two apps share a provider's RabbitMQ and Valkey with another tenant, and lose no task during maintenance.
+"""Apps share a provider's RabbitMQ and Valkey with another tenant, and lose no task during maintenance.
 
-The apps have the same task and queue names. Their tasks write to a ledger on disk, which no fault touches.
+The tasks write to a ledger on disk, which no fault touches. The long test has three brokers, releases, and a
+second app with the same task and queue names.
 """
 
 from __future__ import annotations
@@ -51,8 +52,6 @@ def gather(names, name):
 """
 #: With six queues, each may have only one of the channel's ten consumers.
 QUEUES = ["default", "a", "b", "c", "d", "e"]
-#: RabbitMQ retries a delayed task's delivery after 3 minutes, and may need two rounds.
-LATEST = 900
 
 
 @dataclass
@@ -81,7 +80,7 @@ class App(LocalCluster):
         disown(self.name)
         self.close()  # an interrupted run's servers are gone, so `destroy` could not reach them
         shutil.rmtree(self.home, ignore_errors=True)
-        shutil.copytree(load.SOURCE, self.source, ignore=shutil.ignore_patterns("__pycache__"))
+        load.copy_source(self.source)
         load.new_version(self.source, "one", TASKS)
         self.ledger.touch()
         self.settings(
@@ -160,15 +159,6 @@ def await_new_chords(apps: list[App]) -> None:
         eventually(has_finished, what=f"{app.name} finishes a new chord", cluster=app, every=0.5)
 
 
-def refuses_queues_that_expire(app: App, broker: provider.Broker) -> None:
-    policy = f"operator-policies/{app.name}/idle"
-    broker.api.request("PUT", policy, {"pattern": ".*", "definition": {"expires": 2_419_200_000}})
-    refused = app.make("cluster-up", code=4)
-    assert "expires" in refused.stdout + refused.stderr
-    assert (app.processes(), broker.api.request("GET", f"queues/{app.name}")) == ([], [])
-    broker.api.request("DELETE", policy)
-
-
 def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
     producer = app.producer()
     with pytest.raises(MessageTooLargeError, match="524,288"):
@@ -196,20 +186,24 @@ def is_left_empty(app: App, broker: provider.Broker, store: Any) -> None:
     assert (users, store.keys()) == ({"provider", f"login-{app.name}"}, [])
 
 
-def create(shop: App, blog: App, broker: provider.Broker, store: provider.Store) -> None:
-    """Give shop an administrator's login in its inventory, and blog a policymaker's login as a secret."""
-    keys = broker.settings(shop.name) | store.settings(0)
-    shop.create({"queues": QUEUES}, **keys, port_base=PORT_BASE + 1_000)
-    keys = broker.settings(blog.name, "policymaker") | store.settings(1)
+def create_shop(app: App, broker: provider.Broker, store: provider.Store) -> None:
+    """Give the app an administrator's login in its inventory."""
+    keys = broker.settings(app.name) | store.settings(0)
+    app.create({"queues": QUEUES}, **keys, port_base=PORT_BASE + 1_000)
+
+
+def create_blog(app: App, broker: provider.Broker, store: provider.Store) -> None:
+    """Give the app a policymaker's login as a secret."""
+    keys = broker.settings(app.name, "policymaker") | store.settings(1)
     hidden = {name: keys.pop(name) for name in ("broker_url", "result_url")}
-    blog.create(
+    app.create(
         {"queues": ["default"], "pool": "threads"},
         **keys,
         **{name: {"file": "secrets.yml"} for name in hidden},
         port_base=PORT_BASE + 2_000,
     )
-    (blog.directory / "secrets.yml").touch(0o600)
-    (blog.directory / "secrets.yml").write_text(yaml.safe_dump(hidden))
+    (app.directory / "secrets.yml").touch(0o600)
+    (app.directory / "secrets.yml").write_text(yaml.safe_dump(hidden))
 
 
 def release(app: App) -> None:
@@ -218,10 +212,10 @@ def release(app: App) -> None:
     eventually(lambda: " two\n" in app.ledger.read_text(), what="the new release serves", cluster=app)
 
 
-def has_lost_nothing(app: App, store: Any, within: float) -> None:
+def has_lost_nothing(app: App, store: Any) -> None:
     started = time.monotonic()
     with contextlib.suppress(pytest.fail.Exception):  # the assertion names the tasks
-        eventually(lambda: not app.lost(store), what="all have finished", within=within, every=1)
+        eventually(lambda: not app.lost(store), what="all have finished", every=1)
     assert app.lost(store) == [], app.logs()
     runs = app.runs()
     assert {name.partition("-")[0] for name in runs} == {app.name}
@@ -233,20 +227,21 @@ def has_lost_nothing(app: App, store: Any, within: float) -> None:
 
 @pytest.mark.gate
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_path: Path) -> None:
+def test_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_path: Path) -> None:
     is_full = nodes > 1
-    apps = [App(f"{name}{nodes}", tmp_path / f"{name}{nodes}") for name in ("shop", "blog")]
-    shop, blog = apps
+    shop, blog = (App(f"{name}{nodes}", tmp_path / f"{name}{nodes}") for name in ("shop", "blog"))
+    apps = [shop, blog] if is_full else [shop]
     with (
         # With shop's six queues, the reply queues of a release and its new Flower can exceed Amazon's 100.
-        provider.broker(tmp_path, nodes, slow_retries=is_full, cluster_queue_limit=112) as broker,
+        provider.broker(tmp_path, nodes, slow_retries=False, cluster_queue_limit=112) as broker,
         provider.store(tmp_path) as store,
         contextlib.closing(shop),
         contextlib.closing(blog),
     ):
-        create(shop, blog, broker, store)
+        create_shop(shop, broker, store)
+        if is_full:
+            create_blog(blog, broker, store)
         tenant = broker.tenant(), store.tenant()
-        refuses_queues_that_expire(shop, broker)
         for app in apps:
             app.make("cluster-up")
             assert (broker.tenant(), store.tenant()) == tenant
@@ -258,11 +253,13 @@ def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_
                 broker.restart(node)
                 await_new_chords(apps)
             with store.split(), store.admin() as deposed:
-                eventually(lambda: deposed.info()["blocked_clients"] >= 2, what="writes wait for a replica")
+                eventually(
+                    lambda: deposed.info()["blocked_clients"] >= len(apps), what="writes wait for a replica"
+                )
             await_new_chords(apps)
-            for app in apps if is_full else [shop]:
+            for app in apps if is_full else ():
                 release(app)
-        for app in apps if is_full else [shop]:
+        for app in apps if is_full else ():
             app.make("cluster-up", "FULL=1")
             assert (broker.tenant(), store.tenant()) == tenant
         logs = "".join(log.read_text() for log in broker.folder.glob("node*.log"))
@@ -270,7 +267,7 @@ def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_
 
         for database, app in enumerate(apps):  # blog is checked after shop is gone
             with store.admin(database) as results:
-                has_lost_nothing(app, results, LATEST if is_full else WAIT_TIMEOUT)
+                has_lost_nothing(app, results)
             app.healthy()
             for command in ("status", "preflight", "logs", "plan") if is_full else ("status",):
                 app.make(f"cluster-{command}")

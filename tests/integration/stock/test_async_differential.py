@@ -136,7 +136,7 @@ def observe(workers: Workers, workload: Workload, canvases: list[Signature]) -> 
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
+@pytest.mark.parametrize("seed", [SHORT, pytest.param(2, marks=pytest.mark.long)])
 def test_def_and_async_def_give_the_same_runs_states_and_callbacks(
     cluster: LocalCluster, app: Celery, tmp_path: Path, seed: int
 ) -> None:

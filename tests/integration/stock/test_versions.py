@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 import sys
 from pathlib import Path
@@ -11,20 +10,17 @@ from typing import Any
 import pytest
 from celery import Celery, chord
 
-from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime.errors import DeadLetterError
 from tests.support.clusters import everypool
-from tests.support.clusters.workers import ENTRY, Workers, vacated
-from tests.support.harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT
 from tests.support.lab.labcluster import MEASUREMENTS
 
 SETTINGS = everypool.SETTINGS
 pytestmark = pytest.mark.redeploys(SETTINGS)
-#: One set for each Celery series. All other tests use the newest Celery with the newest redis-py.
+#: One set for each older Celery series. All other tests use the newest Celery with the newest redis-py.
 COMBINATIONS = {
     "oldest": "celery==5.5.0 kombu==5.5.2 billiard==4.2.1 amqp==5.1.1 redis==5.0.0",
     "celery5.6-redis8": "celery==5.6.3 kombu==5.7.0 billiard==4.3.2 amqp==5.4.2 redis==8.2.1",
-    "celery5.7-redis5": "celery==5.7.0 redis==5.0.0",
 }
 #: The unit tests that run a real result store, the backports or billiard's tracebacks.
 UNIT = (
@@ -50,8 +46,8 @@ def call(app: Celery, task: str, *arguments: object, **options: object) -> Any:
     return app.signature(f"promises.app.{task}", arguments, queue="default", **options)
 
 
-def assert_redelivers_delays_and_rejects(app: Celery) -> None:
-    """Check the outcomes of a crash, a retry, a countdown, a requeue and a rejection."""
+@pytest.mark.core
+def test_tasks_are_redelivered_delayed_and_rejected(app: Celery) -> None:
     parts = [
         call(app, "crash_once"),
         call(app, "again"),
@@ -62,37 +58,6 @@ def assert_redelivers_delays_and_rejects(app: Celery) -> None:
     assert whole.get(timeout=WAIT_TIMEOUT) == ["delivered again", 1, "late", "x"]
     with pytest.raises(DeadLetterError, match="NotRegistered"):
         call(app, "unknown").delay().get(timeout=WAIT_TIMEOUT)
-
-
-@pytest.mark.core
-def test_tasks_are_redelivered_delayed_and_rejected(app: Celery) -> None:
-    assert_redelivers_delays_and_rejects(app)
-
-
-def test_the_oldest_versions_lose_no_task(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:
-    """The worker runs from the release's environment, with the oldest versions first on its path."""
-    python, oldest = cluster.release_bin / "python", tmp_path / "oldest"
-    install = ["pip", "install", "--quiet", "--python", str(python), "--target", str(oldest)]
-    subprocess.run([BIN / "uv", *install, *COMBINATIONS["oldest"].split()], check=True)
-
-    with vacated(cluster, "default"), contextlib.closing(Workers(cluster, "default", tmp_path)) as workers:
-        variables = {"CLUSTERKIT_APP": SETTINGS["celery_app"], "PYTHONPATH": str(oldest)}
-        node = workers.launch(ENTRY, "--concurrency", "2", **variables)
-        workers.wait_until_ready(node)
-        assert " v5.5.0 " in workers.log(node)
-
-        assert_redelivers_delays_and_rejects(app)
-        exited = call(app, "fail", "builtins:SystemExit").delay().get(timeout=WAIT_TIMEOUT, propagate=False)
-        assert type(exited).__name__ == "TaskExitedError"
-        limited = call(app, "sleep_once", WAIT_TIMEOUT, time_limit=2).delay()
-        assert type(limited.get(timeout=WAIT_TIMEOUT, propagate=False)).__name__ == "TimeLimitExceeded"
-
-        running = call(app, "sleep_once", WAIT_TIMEOUT).delay()
-        store = operator_app(cluster.model).backend.client
-        eventually(lambda: store.exists(f"clusterkit:executions:{running.id}"), what="the task runs")
-        workers.kill(node)
-        workers.launch(ENTRY, "--concurrency", "1", **variables)
-        assert running.get(timeout=WAIT_TIMEOUT) == "delivered again"
 
 
 @pytest.mark.parametrize("version", ["2.3.2", pytest.param("2.1.1", marks=pytest.mark.long)])

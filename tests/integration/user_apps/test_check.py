@@ -188,21 +188,14 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_accepts_the_error_of_a_receiver_that_the_inventory_lists(tmp_path: Path) -> None:
-    ignored = ["depot.open_the_database"]
-    with checking(tmp_path, worker_nodes=[{"name": "forgetful"}], ignored_start_errors=ignored) as process:
-        result = json.loads(process.communicate(timeout=MAKE_TIMEOUT)[0])
-    assert "worker-forgetful" in result["started"], result
-
-
-@pytest.mark.long
 def test_reports_a_repeated_error_a_logged_refusal_and_missing_tables(tmp_path: Path) -> None:
     pools = ("threads", "asyncio", "gevent", "solo")
-    nodes = [{"name": "looping"}, *({"name": pool, "pool": pool} for pool in pools)]
-    with checking(tmp_path, worker_nodes=nodes, producers=[{"name": "marker"}]) as process:
+    nodes = [{"name": "looping"}, *({"name": pool, "pool": pool} for pool in pools), {"name": "forgetful"}]
+    keys = {"producers": [{"name": "marker"}], "ignored_start_errors": ["depot.open_the_database"]}
+    with checking(tmp_path, worker_nodes=nodes, **keys) as process:
         result = json.loads(process.communicate(timeout=MAKE_TIMEOUT)[0])
     failures, fix = failures_in(result)
-    assert result["started"] == [f"worker-{pool}" for pool in pools], failures
+    assert result["started"] == [f"worker-{name}" for name in (*pools, "forgetful")], failures
     assert "PRECONDITION_FAILED" in failures["worker-looping"]
     assert "start_timeout" not in failures["worker-looping"]
     assert "NoPermissionError" in failures["producer-marker"]

@@ -1,10 +1,15 @@
-"""A Django project on PostgreSQL: migrations, transactions, reconnection and the database scheduler."""
+"""A user's Django project on PostgreSQL: its hooks and variables, `run` and `exec`, and its database.
+
+All tests share one deployment, which `clusterkit init` and `clusterkit up` make in the project's repository.
+"""
 
 from __future__ import annotations
 
+import hashlib
+import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,21 +21,32 @@ from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.ops.remote import session
+from clusterkit.ops.state import audit, lock
+from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime.monitor import timetable
 from tests.support.clusters import storeproject
+from tests.support.clusters.storeproject import ProjectCluster
 from tests.support.clusters.workers import ENTRY, Workers
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
+from tests.support.commands import checkout, execchecks
+from tests.support.harness import BIN, ENVIRONMENT, WAIT_TIMEOUT, eventually
 from tests.support.servers.postgres import Postgres
 
-pytestmark = pytest.mark.redeploys(storeproject.SETTINGS)
+pytestmark = pytest.mark.alone
+DIGEST = hashlib.sha256(storeproject.LICENCE.encode()).hexdigest()
+SHELL = ("python", "manage.py", "shell", "--verbosity=0", "-c")
+SEND = "from orders import tasks; print('execute_from' in tasks.read.delay('manage.py').get(timeout=300))"
 WAYS = ["async API", "to_thread"]
 #: `CELERY_CLUSTERKIT_DB_CONNECTIONS` in the project's settings.
 CONNECTIONS = 4
 
 
 @pytest.fixture(scope="module")
-def cluster(shared: LocalCluster, database: Postgres, writable: Path) -> LocalCluster:
-    return storeproject.deploy(shared, database, writable)
+def cluster(
+    database: Postgres, writable: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ProjectCluster]:
+    folders = [str(writable / "reports" / "daily")]
+    with storeproject.deployed(tmp_path_factory.mktemp("store"), database.url, writable=folders) as deployed:
+        yield deployed
 
 
 def run(app: Celery, task: str, *arguments: Any) -> Any:
@@ -42,8 +58,189 @@ def test_creates_writable_directories(writable: Path) -> None:
     assert (writable / "reports" / "daily").is_dir()
 
 
-def test_tasks_run_in_the_apps_folder(app: Celery) -> None:
-    assert "execute_from_command_line" in run(app, "read", "manage.py")
+@pytest.mark.gate
+def test_the_project_needs_no_edit(cluster: ProjectCluster) -> None:
+    changed = checkout.succeed(
+        cluster.root, "git diff --name-only && git ls-files --others --exclude-standard"
+    )
+    assert {name for name in changed.split() if not name.startswith("deploy/")} <= {
+        ".gitignore",
+        ".dockerignore",
+    }
+
+
+@pytest.mark.gate
+def test_hooks_and_exec_see_the_folder_of_an_installable_project(cluster: ProjectCluster) -> None:
+    """Only the hook that `init` has written can have migrated the database."""
+    done = execchecks.Exec.on(cluster).run("python", "manage.py", "showmigrations", "orders")
+    assert "[X] 0001_initial" in done.stdout, done.stderr
+
+
+def variables(app: Celery) -> list[list[str]]:
+    """Return the app's environment variables as each worker node saw them at its import."""
+    sent = [app.send_task("orders.tasks.variables", queue=queue) for queue in ("default", "reports")]
+    return [result.get(timeout=WAIT_TIMEOUT) for result in sent]
+
+
+@pytest.mark.gate
+def test_environment_variables_are_set_at_import_time(app: Celery) -> None:
+    assert variables(app) == [["Århus #1", DIGEST]] * 2
+
+
+@pytest.mark.gate
+def test_secrets_are_stored_only_in_private_service_files(cluster: ProjectCluster) -> None:
+    word, packed = storeproject.LICENCE.split()[0], app_environment.load(cluster.model).to_ansible().values()
+    forms = [text.encode() for text in (word, *packed)]
+    for command in map(" ".join, cluster.command_lines().values()):
+        assert not [form for form in forms if form in command.encode()]
+    containing = set()
+    for path in (path for path in cluster.home.rglob("*") if path.is_file() and not path.is_symlink()):
+        with suppress(FileNotFoundError):  # RabbitMQ deletes the files of expired queues
+            if any(map(path.read_bytes().__contains__, forms)):
+                containing.add(path)
+    assert {path.relative_to(cluster.home).parts[0] for path in containing} == {"supervisor"}
+    assert not [path for path in containing if path.stat().st_mode & 0o077]
+    listed = cluster.clusterkit("secrets", "list", "--json").stdout
+    assert word not in json.dumps(cluster.status()) + listed
+    secrets = {secret["name"]: secret for secret in json.loads(listed)}
+    assert secrets["STORE_KEY"]["services"] == ["worker-main"]
+    assert secrets["STORE_LICENCE"]["services"] == ["scheduler", "worker-main", "worker-reports"]
+    assert "secrets.yml" in secrets["STORE_LICENCE"]["source"]
+    assert secrets["STORE_LICENCE"]["since"]
+
+
+@pytest.mark.gate
+def test_changed_variable_restarts_only_the_nodes_that_use_it(cluster: ProjectCluster, app: Celery) -> None:
+    before, (main, reports) = cluster.pids(), storeproject.SETTINGS["worker_nodes"]
+    cluster.settings(worker_nodes=[main, reports | {"environment": {"STORE_CITY": "Rome"}}])
+    assert "STORE_CITY changed; restarting: worker-reports" in cluster.clusterkit("up").stderr
+    cluster.running_slot("worker-reports")  # waits until the old node has exited
+    assert variables(app) == [["Århus #1", DIGEST], ["Rome", DIGEST]]
+    assert {name for name, pid in cluster.pids().items() if before[name] != pid} == {"worker-reports"}
+
+
+def test_changed_secret_file_restarts_only_the_node_that_has_it(cluster: ProjectCluster) -> None:
+    def paths() -> dict[str, Path]:
+        found = {name: psutil.Process(pid).environ().get("STORE_KEY") for name, pid in cluster.pids().items()}
+        return {name: Path(path) for name, path in found.items() if path}
+
+    before, old = cluster.pids(), paths()
+    assert {name: path.read_text() for name, path in old.items()} == {"worker-main": "first key\n"}
+    cluster.set_secrets(STORE_KEY="second key\n")
+    assert "STORE_KEY changed; restarting: worker-main" in cluster.clusterkit("up").stderr
+    eventually(lambda: not old["worker-main"].exists(), what="the old file is deleted", cluster=cluster)
+    assert paths()["worker-main"].read_text() == "second key\n"
+    assert {name for name, pid in cluster.pids().items() if before[name] != pid} == {"worker-main"}
+
+
+@pytest.mark.gate
+def test_retry_uses_the_queue_of_the_original_call(app: Celery) -> None:
+    assert (
+        app.send_task("orders.tasks.collect", queue="reports").get(timeout=WAIT_TIMEOUT).startswith("reports")
+    )
+
+
+def run_command(cluster: ProjectCluster, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [BIN / "clusterkit", "run", *words],
+        cwd=cluster.root,
+        env=ENVIRONMENT | {"VIRTUAL_ENV": "", "CONDA_PREFIX": ""} | variables,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+        check=False,
+    )
+
+
+@pytest.mark.gate
+def test_run_sends_a_task_from_the_working_copy_whatever_broker_the_app_names(
+    cluster: ProjectCluster,
+) -> None:
+    source = Path(cluster.model.app.location)
+    code = "import os; os.environ['CELERY_BROKER_URL'] = 'memory://'; import store"
+    code += f"; print(store.__file__, store.celery_app.conf.broker_write_url.split(':')[1]); {SEND}"
+    done = run_command(cluster, "--", "python", "-m", "django", *SHELL[2:], code, SECRET_KEY="of the shell")
+    assert done.stdout == f"{source}/store/__init__.py //{cluster.name}.producer-web\nTrue\n", done.stderr
+    assert f"with the packages in {cluster.release_bin.parent}\n" in done.stderr
+    assert "your shell overrides the inventory's SECRET_KEY\n" in done.stderr
+
+
+def test_run_prefers_an_active_environment_with_celery(cluster: ProjectCluster, tmp_path: Path) -> None:
+    (tmp_path / "lib/python3.13/site-packages/celery").mkdir(parents=True)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/python").symlink_to("/bin/sh")
+    done = run_command(cluster, "python", "-c", 'echo "$0"; exit 3', "it's $HOME", VIRTUAL_ENV=str(tmp_path))
+    assert (done.returncode, done.stdout) == (3, "it's $HOME\n"), done.stderr
+
+
+def test_run_connects_a_program_that_uses_the_library(cluster: ProjectCluster) -> None:
+    code = f"import store; from clusterkit.runtime import configure; configure(store.celery_app); {SEND}"
+    done = run_command(cluster, "--producer", "client", "--", "python", "-m", "django", *SHELL[2:], code)
+    assert done.stdout == "True\n", done.stderr
+
+
+@pytest.mark.parametrize(("program", "code"), [("no-such-program", 127), ("/etc/passwd", 126)])
+def test_run_exits_as_a_shell_does_if_it_cannot_start(
+    cluster: ProjectCluster, program: str, code: int
+) -> None:
+    assert run_command(cluster, "--", program).returncode == code
+
+
+def test_run_names_the_key_that_allows_a_ping(cluster: ProjectCluster) -> None:
+    done = run_command(
+        cluster, "--producer", "client", "python", "-c", "import celery; celery.Celery().control.ping()"
+    )
+    assert "`inspect: true`" in done.stderr.splitlines()[-1]
+
+
+def test_run_refuses_a_producer_that_is_not_deployed(cluster: ProjectCluster) -> None:
+    with execchecks.edited(cluster.variables, "name: web", "name: shop"):
+        done = run_command(cluster, "--producer", "shop", "echo", "started")
+    assert (done.returncode, done.stdout) == (13, "")
+    assert "with the producer shop: clusterkit up" in done.stderr
+
+
+@pytest.mark.gate
+def test_exec_uses_the_deployed_secrets_while_another_command_holds_the_lock(cluster: ProjectCluster) -> None:
+    code = f"import os; print(os.environ['SECRET_KEY'], os.getenv('SHELL_ONLY')); {SEND}"
+    with (
+        execchecks.edited(cluster.directory / "secrets.yml", "of a test", "new"),
+        lock.cluster_lock(cluster.model),
+    ):
+        done = execchecks.Exec.on(cluster, SHELL_ONLY="1").run(*SHELL, code)
+    assert done.stdout == "of a test None\nTrue\n", done.stderr
+    entry = audit.last(cluster.model, "exec")
+    assert entry
+    assert (entry.hosts, "manage.py shell" in entry.command) == (["localhost"], True)
+
+
+@pytest.mark.gate
+def test_exec_passes_on_arguments_streams_and_the_exit_code(cluster: ProjectCluster) -> None:
+    execchecks.Exec.on(cluster).check_streams()
+    assert [(entry.outcome, entry.code) for entry in audit.entries(cluster.model, 1)] == [("failed", 3)]
+
+
+@pytest.mark.gate
+def test_exec_passes_on_signals(cluster: ProjectCluster) -> None:
+    execchecks.Exec.on(cluster).check_signals()
+
+
+def test_a_killed_exec_hangs_up_and_stays_in_the_audit_log(cluster: ProjectCluster) -> None:
+    execchecks.Exec.on(cluster).check_killed()
+    (entry,) = audit.entries(cluster.model, 1)
+    assert (entry.outcome, entry.hosts, "sleep 6000" in entry.command) == ("started", ["localhost"], True)
+
+
+@pytest.mark.gate
+def test_exec_passes_on_the_terminal(cluster: ProjectCluster) -> None:
+    execchecks.Exec.on(cluster).check_terminal()
+
+
+def test_exec_names_the_nodes_and_a_missing_program(cluster: ProjectCluster) -> None:
+    error = execchecks.Exec.on(cluster, "--node", "mian").run("true").stderr
+    assert "runs no worker node named 'mian'" in error
+    assert "from: main@localhost" in error
+    assert execchecks.Exec.on(cluster).run("no-such-program").returncode == 127
 
 
 @pytest.mark.gate
@@ -79,7 +276,7 @@ def test_tasks_succeed_after_a_database_restart(app: Celery, database: Postgres)
 
 @pytest.mark.gate
 def test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice(
-    cluster: LocalCluster, app: Celery, database: Postgres, tmp_path: Path
+    cluster: ProjectCluster, app: Celery, database: Postgres, tmp_path: Path
 ) -> None:
     node, runs = cluster.running_slot("worker-main"), tmp_path / "runs"
     with cluster.without(node), closing(Workers(cluster, "default", tmp_path, "chordapp")) as workers:
@@ -96,14 +293,16 @@ def test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice(
     cluster.healthy()
 
 
-def test_database_schedule_recovers_from_a_last_run_in_the_future(cluster: LocalCluster, app: Celery) -> None:
+def test_database_schedule_recovers_from_a_last_run_in_the_future(
+    cluster: ProjectCluster, app: Celery
+) -> None:
     with cluster.without("scheduler"):
         run(app, "repeat_from_tomorrow", "cocoa")
     cluster.log_of_schedule("repeat cocoa")
     run(app, "stop_repeating", "cocoa")
 
 
-def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, app: Celery) -> None:
+def test_database_schedule_is_listed_and_runs_on_request(cluster: ProjectCluster, app: Celery) -> None:
     run(app, "repeat", "juice", 3_600)
     with session.store(cluster.model) as store:
 
@@ -127,7 +326,7 @@ def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, 
 
 @pytest.mark.gate
 def test_standby_scheduler_takes_over_the_database_schedule(
-    cluster: LocalCluster, app: Celery, tmp_path: Path
+    cluster: ProjectCluster, app: Celery, tmp_path: Path
 ) -> None:
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")
     first = psutil.Process(cluster.pid_of("scheduler"))
@@ -152,10 +351,9 @@ def test_standby_scheduler_takes_over_the_database_schedule(
 
 @pytest.fixture(scope="module")
 def asyncio_node(
-    cluster: LocalCluster, database: Postgres, tmp_path_factory: pytest.TempPathFactory
+    cluster: ProjectCluster, database: Postgres, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Workers]:
     """A worker with the asyncio pool, in place of the cluster's node. Its sessions are named `asyncio`."""
-    source = cluster.directory.with_name("store")
     with (
         cluster.without(cluster.running_slot("worker-main")),
         closing(Workers(cluster, "default", tmp_path_factory.mktemp("django"))) as workers,
@@ -165,10 +363,11 @@ def asyncio_node(
             *("--pool", "custom", "--concurrency", "20"),
             CELERY_CUSTOM_WORKER_POOL="clusterkit.runtime.worker.execute.asyncio_pool:TaskPool",
             CLUSTERKIT_APP="store",
-            PYTHONPATH=str(source),
             DJANGO_SETTINGS_MODULE="store.settings",
             DATABASE_URL=database.url,
             SECRET_KEY="of a test",
+            STORE_CITY="",
+            STORE_LICENCE="",
             PGAPPNAME="asyncio",
         )
         workers.wait_until_ready(name)

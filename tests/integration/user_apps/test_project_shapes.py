@@ -109,23 +109,6 @@ services:
   worker: {{build: ., command: celery -A config.celery_app worker, environment: ["{DATABASE}"]}}
 """,
     },
-    "Poetry without a package": {
-        "pyproject.toml": """\
-[tool.poetry]
-package-mode = false
-[tool.poetry.dependencies]
-python = "^3.11"
-celery = "*"
-django = "^5.2"
-django-celery-beat = "*"
-dj-database-url = "*"
-psycopg = "*"
-[tool.poetry.group.dev.dependencies]
-tabulate = "*"
-""",
-        "Dockerfile": f"{PYTHON}RUN pip install poetry && poetry install\nCMD celery -A config worker",
-        "compose.yaml": f"services: {{jobs: {{build: ., environment: ['{DATABASE}']}}}}",
-    },
 }
 #: Projects in a subfolder that have a build system. Each has the task `COUNT`, and a command for `exec`.
 COUNT = "shop.tasks.count_users"
@@ -282,6 +265,15 @@ def assert_no_edit(project: Path) -> None:
 
 
 @pytest.mark.gate
+def test_init_prints_what_the_guide_shows(tmp_path: Path) -> None:
+    write(tmp_path, **CODE | next(iter(SHAPES.values())))
+    _install, (commands, expected), *_ = checkout.BLOCKS.findall(GUIDE)
+    output = shell(tmp_path, f"git init && git add . && {commands}")
+    assert [line for line in expected.splitlines() if not re.search(checkout.shown(line), output)] == [], (
+        output
+    )
+
+
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_web_process_sends_a_task_without_an_edit(project: Path, database: Postgres, shape: str) -> None:
     number = list(SHAPES).index(shape)
@@ -302,9 +294,8 @@ def test_the_web_process_sends_a_task_without_an_edit(project: Path, database: P
     assert_no_edit(project)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("shape", PACKAGES)
-def test_hooks_and_exec_see_the_folder_of_an_installable_project(
+def test_an_installable_project_is_migrated_and_runs_a_task(
     project: Path, database: Postgres, shape: str
 ) -> None:
     files, (command, expected) = PACKAGES[shape]

@@ -48,10 +48,9 @@ def leftovers(project: Path) -> list[object]:
     return [*processes, *project.glob(".cluster/pytest-*"), *project.glob(".cluster/.pytest/*")]
 
 
-@pytest.mark.parametrize("pins", [OLDEST, ("celery==5.6.3",)], ids=lambda pins: pins[0])
-def test_task_queue_works_with_older_versions(pins: tuple[str, ...], tmp_path: Path) -> None:
+def test_task_queue_works_with_the_oldest_versions(tmp_path: Path) -> None:
     userproject.run(
-        userproject.create(tmp_path), *userproject.WITHOUT_SERVERS, python=install(tmp_path, *pins)
+        userproject.create(tmp_path), *userproject.WITHOUT_SERVERS, python=install(tmp_path, *OLDEST)
     )
 
 

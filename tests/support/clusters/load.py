@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -57,6 +58,13 @@ def busy(app: Celery, queue: str, task: str = "tasks.probes.echo") -> Iterator[N
         finally:
             stop.set()
         producing.result()
+
+
+def copy_source(folder: Path) -> Path:
+    """Copy the app to ``folder``, and return that. Without its `pyproject.toml`, it builds in less time."""
+    shutil.copytree(SOURCE / "ledger", folder / "ledger", ignore=shutil.ignore_patterns("__pycache__"))
+    (folder / "requirements.txt").write_text("celery\n")
+    return folder
 
 
 def new_version(source: Path, version: str, *more: str) -> None:

@@ -34,22 +34,23 @@ print(getpass.getpass("Password? ")[::-1], os.get_terminal_size().columns)
 
 @dataclass(frozen=True)
 class Exec:
-    """The ``words`` of `clusterkit exec` up to the command, and their ``environment``."""
+    """The ``words`` of `clusterkit exec` up to the command, with their ``environment`` and project."""
 
     words: list[str]
     environment: dict[str, str]
+    folder: Path = ROOT
 
     @classmethod
     def on(cls, cluster: LocalCluster, *options: str, **variables: str) -> Exec:
         words = [str(BIN / "clusterkit"), "exec", "--cluster", str(cluster.directory), *options, "--"]
-        return cls(words, ENVIRONMENT | variables)
+        return cls(words, ENVIRONMENT | variables, cluster.model.root)
 
     @contextlib.contextmanager
     def started(self, *command: str, through: tuple[str, ...] = (), **streams: Any) -> Iterator[Any]:
         # A shell starts background jobs, such as CI's, with SIGINT ignored.
         words = ["env", "--default-signal", *through, *self.words, *command]
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, **streams}
-        with subprocess.Popen(words, cwd=ROOT, env=self.environment, text=True, **streams) as running:
+        with subprocess.Popen(words, cwd=self.folder, env=self.environment, text=True, **streams) as running:
             try:
                 yield running
             finally:

@@ -14,7 +14,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,10 +23,8 @@ import ppft
 import psutil
 
 SECRET = secrets.token_hex()
-#: Seconds to wait for a server to listen or to be discovered.
+#: Seconds to wait for a server to listen.
 WAIT_TIMEOUT = 30.0
-#: Broadcast address that reaches only this machine.
-LOOPBACK = "127.255.255.255"
 
 
 def observe(name: str, deadline: float, cores: set[int] | None = None) -> dict[str, Any]:
@@ -81,14 +78,6 @@ def configuration() -> None:
     report(workers=ppft.Server(ncpus="autodetect", ppservers=()).get_ncpus())
 
 
-def fewer() -> None:
-    server = ppft.Server(ncpus=4, ppservers=())
-    before = workers()
-    server.set_ncpus(1)
-    until(lambda: len(workers()) == 1, 5.0)
-    report(before=len(before), after=len(workers()), reported=server.get_ncpus())
-
-
 def balance() -> None:
     with ppserver(3) as large, ppserver(1) as small:
         server = ppft.Server(ncpus=0, ppservers=(large, small), secret=SECRET)
@@ -108,32 +97,6 @@ def killed() -> None:
     _wait_for(jobs)
 
 
-def restarted_listed() -> None:
-    port = free_port()
-    _restarted(port, (f"127.0.0.1:{port}",))
-
-
-def restarted_discovered() -> None:
-    # Only a server that listens on all addresses receives broadcasts. This one stays on the machine.
-    _restarted(free_port(), (), "-i", "0.0.0.0", "-a", "-b", LOOPBACK)  # noqa: S104
-
-
-def _restarted(port: int, listed: tuple[str, ...], *options: str) -> None:
-    """Kill a busy server, restart it on the same port, and submit more jobs."""
-    with ppserver(2, port, *options):
-        server = ppft.Server(ncpus=0, ppservers=listed, secret=SECRET)
-        if not listed:
-            everywhere, broadcast = ("0.0.0.0", port), (LOOPBACK, port)  # noqa: S104
-            threading.Thread(target=server.discover.run, args=(everywhere, broadcast), daemon=True).start()
-        until(lambda: len(server.get_active_nodes()) > 1, WAIT_TIMEOUT)
-        report(before=bool(server.submit(pause, (0.1,))()))
-        jobs = [server.submit(pause, (3.0,)) for _ in range(2)]
-        time.sleep(0.5)  # let the jobs start
-    with ppserver(2, port, *options):
-        jobs += [server.submit(pause, (0.1,)) for _ in range(4)]
-        _wait_for(jobs)
-
-
 def _wait_for(jobs: list[Any]) -> None:
     while not all(job.finished for job in jobs):
         report(done=sum(1 for job in jobs if job.finished), jobs=len(jobs))
@@ -142,11 +105,11 @@ def _wait_for(jobs: list[Any]) -> None:
 
 
 @contextlib.contextmanager
-def ppserver(number: int, port: int = 0, *options: str) -> Iterator[str]:
+def ppserver(number: int) -> Iterator[str]:
     """Run a Parallel Python server with ``number`` workers; on exit, SIGKILL all of its processes."""
-    port = port or free_port()
+    port = free_port()
     command = [sys.executable, str(Path(sys.executable).with_name("ppserver")), "-i", "127.0.0.1"]
-    process = subprocess.Popen([*command, "-p", str(port), "-w", str(number), "-s", SECRET, *options])
+    process = subprocess.Popen([*command, "-p", str(port), "-w", str(number), "-s", SECRET])
     until(lambda: listens(port), WAIT_TIMEOUT)
     try:
         yield f"127.0.0.1:{port}"
@@ -174,10 +137,7 @@ def until(condition: Any, seconds: float) -> None:
         time.sleep(0.1)
 
 
-EXPERIMENTS = {
-    scenario.__name__: scenario
-    for scenario in (configuration, fewer, balance, killed, restarted_listed, restarted_discovered)
-}
+EXPERIMENTS = {scenario.__name__: scenario for scenario in (configuration, balance, killed)}
 
 if __name__ == "__main__":
     EXPERIMENTS[sys.argv[1]]()

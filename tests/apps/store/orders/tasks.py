@@ -1,17 +1,22 @@
 """The store's tasks."""
 
 import asyncio
+import hashlib
+import os
 from datetime import timedelta
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
-from celery import shared_task
+from celery import Task, shared_task
 from django.db import connection, transaction
 from django.utils import timezone
 from django_celery_beat.models import IntervalSchedule, PeriodicTask
 from django_celery_results.models import TaskResult
 
 from orders.models import Order
+
+#: Read at import time, as in most apps.
+CITY, LICENCE = os.environ["STORE_CITY"], os.environ["STORE_LICENCE"]
 
 
 @shared_task
@@ -97,5 +102,19 @@ async def wait_for_lock(number: int, marker: str) -> int:
 
 @shared_task
 def read(name: str) -> str:
-    """Return the text of a file."""
-    return Path(name).read_text(encoding="utf-8")
+    """Return the text of a file in the project's folder."""
+    return (Path(__file__).parents[1] / name).read_text(encoding="utf-8")
+
+
+@shared_task
+def variables() -> list[str]:
+    """Return the store's city and a SHA-256 digest of its secret licence."""
+    return [CITY, hashlib.sha256(LICENCE.encode()).hexdigest()]
+
+
+@shared_task(bind=True)
+def collect(task: Task) -> str:
+    """Retry once after a second; return the name of the worker node."""
+    if not task.request.retries:
+        raise task.retry(countdown=1)
+    return str(task.request.hostname)
