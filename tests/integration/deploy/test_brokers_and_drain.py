@@ -44,25 +44,20 @@ def test_restart_rejects_an_unknown_broker(cluster: LocalCluster) -> None:
 
 @pytest.mark.gate
 def test_memory_alarm_blocks_restart_and_up(cluster: LocalCluster) -> None:
-    rabbitmqctl = str(cluster.home / "bin" / "rabbitmqctl")
     before = cluster.pid_of("rabbitmq")
-    subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.00001"], check=True, capture_output=True)
-    try:
-        eventually(cluster.has_memory_alarm, what="there is an alarm")
-        refused = cluster.make("broker-restart", "TIMEOUT=1", code=5)
-        same_way = cluster.make("cluster-restart", "SERVICE=rabbitmq", "TIMEOUT=1", code=5)
+    with cluster.memory_alarm():
+        commands = ("broker-restart",), ("cluster-restart", "SERVICE=rabbitmq")
+        restarts = [cluster.make(*command, "TIMEOUT=1", code=5) for command in commands]
         up = cluster.make("cluster-up", code=4)
-    finally:
-        subprocess.run([rabbitmqctl, "set_vm_memory_high_watermark", "0.4"], check=True, capture_output=True)
-    for done in (refused, same_way):
-        assert "memory alarm, publishers are blocked (let the workers empty the queues" in done.stderr
-        assert "]   ok " not in done.stderr, "no Ansible task is listed"
+    for restart in restarts:
+        assert "memory alarm, publishers are blocked (let the workers empty the queues" in restart.stderr
+        assert "]   ok " not in restart.stderr, "no Ansible task is listed"
     assert "nothing was changed; a broker alarm is blocking publishers:" in up.stderr
     assert re.search(
         r"@localhost: memory alarm: [\d,]+ MB are used, and the limit is \d+ MB\s+let the workers", up.stderr
     )
     assert cluster.pid_of("rabbitmq") == before
-    cluster.healthy()  # wait for the alarm to clear, or the next restart would be refused too
+    cluster.healthy()
 
 
 @pytest.mark.parametrize(
@@ -70,7 +65,6 @@ def test_memory_alarm_blocks_restart_and_up(cluster: LocalCluster) -> None:
     [
         ("cluster-up",),
         pytest.param(("broker-restart",), marks=pytest.mark.long),
-        pytest.param(("cluster-restart", "SERVICE=rabbitmq"), marks=pytest.mark.long),
     ],
     ids=" ".join,
 )

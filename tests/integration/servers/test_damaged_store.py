@@ -14,6 +14,7 @@ import pytest
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 from clusterkit.runtime.core.store import revokes
+from tests.support.commands import forkserver
 from tests.support.harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually
 
 
@@ -22,7 +23,8 @@ def run(arguments):
     keyboard, terminal = os.openpty()
     with open(keyboard, "w") as keys, open(terminal) as stdin:  # noqa: PTH123 - descriptors
         print("y", file=keys, flush=True)
-        options = {"cwd": ROOT, "env": ENVIRONMENT, "timeout": MAKE_TIMEOUT, "stdin": stdin, "text": True}
+        variables = forkserver.environment(ENVIRONMENT)
+        options = {"cwd": ROOT, "env": variables, "timeout": MAKE_TIMEOUT, "stdin": stdin, "text": True}
         return subprocess.run(
             [BIN / arguments[0], *arguments[1:]], capture_output=True, check=False, **options
         )

@@ -33,11 +33,12 @@ from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, PAUSES_COMMAND
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.errors import NotAllowedError
 from tests.support.checks.brokerpermissions import ACTS, WORKS, publish
-from tests.support.harness import WAIT_TIMEOUT, LocalCluster
+from tests.support.clusters.livecluster import LiveCluster
+from tests.support.harness import WAIT_TIMEOUT
 from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
 
-pytestmark = pytest.mark.gate
+pytestmark = [pytest.mark.gate, pytest.mark.alone]
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -152,9 +153,7 @@ class Broker:
 
     def exported(self) -> dict[str, Any]:
         """Return the definitions the node has now."""
-        file = self.home / "exported.json"
-        self.ctl("export_definitions", file)
-        exported: dict[str, Any] = json.loads(file.read_text())
+        exported: dict[str, Any] = self.api("operator", "definitions")[1]
         return exported
 
     def connection(self, role: str) -> amqp.Connection:
@@ -226,11 +225,11 @@ class Broker:
 
 
 @pytest.fixture(scope="module")
-def broker(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
+def broker(live: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     home = tmp_path_factory.mktemp("broker")
     (home / "app.py").write_text(APP)
     (home / "results").mkdir()
-    broker = prepare(home, cluster.release_bin)
+    broker = prepare(home, live.release_bin)
     epmd_port = broker.environment["ERL_EPMD_PORT"]
     log = home / "broker.log"
     with log.open("wb") as output:

@@ -51,9 +51,21 @@ Describe = Callable[..., Cluster]
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[provider.Broker]:
+def amazon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[provider.Broker]:
     with provider.broker(tmp_path_factory.mktemp("provider")) as site:
         yield site
+
+
+@pytest.fixture
+def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[provider.Broker]:
+    """The run's shared broker, or one with Amazon MQ's limits if the test uses the fixture `amazon`."""
+    if "amazon" in request.fixturenames:
+        site: provider.Broker = request.getfixturevalue("amazon")
+        yield site
+        site.api.request("DELETE", f"vhosts/{site.vhosts.pop()}")  # the broker allows 100 exchanges
+    else:
+        with provider.shared_broker(tmp_path) as site:
+            yield site
 
 
 @pytest.fixture
@@ -63,7 +75,7 @@ def store(tmp_path: Path) -> Iterator[provider.Store]:
 
 
 @pytest.fixture
-def describe(broker: provider.Broker, store: provider.Store, tmp_path: Path) -> Iterator[Describe]:
+def describe(broker: provider.Broker, store: provider.Store, tmp_path: Path) -> Describe:
     """A function that returns a cluster in a new virtual host, with these further inventory keys."""
     urls = broker.settings(uuid.uuid4().hex[:8], "policymaker") | store.settings(1)
     (folder := tmp_path / "shop" / "group_vars").mkdir(parents=True)
@@ -75,8 +87,7 @@ def describe(broker: provider.Broker, store: provider.Store, tmp_path: Path) -> 
         (folder / "all.yml").write_text(yaml.safe_dump(settings | urls | keys))
         return loader.load(folder.parent, tmp_path)
 
-    yield load
-    broker.api.request("DELETE", f"vhosts/{broker.vhosts.pop()}")  # the broker allows 100 exchanges
+    return load
 
 
 def add_fault(name: str, broker: provider.Broker, store: provider.Store) -> None:
@@ -94,6 +105,7 @@ def preflight(cluster: Cluster, *, probe: bool = True) -> Report:
     return checks.of_servers(existing_servers.resolved(cluster), own=False, probe=probe)
 
 
+@pytest.mark.usefixtures("amazon")
 def test_ends_with_the_guarantees_and_the_budget(describe: Describe, broker: provider.Broker) -> None:
     tenant, report = broker.tenant(), preflight(describe(max_message_size=524_288))
     assert {(flaw.name, flaw.verdict) for flaw in report.flaws} == {
@@ -146,6 +158,7 @@ def test_status_reports_what_a_provider_sets_later(
     ("queues", "words"),
     [(1, "set `max_message_size: 524288`"), (11, "consumers per channel"), (70, "queue limit")],
 )
+@pytest.mark.usefixtures("amazon")
 def test_probes_find_the_limits_that_the_api_does_not_report(
     describe: Describe, queues: int, words: str
 ) -> None:
@@ -155,6 +168,7 @@ def test_probes_find_the_limits_that_the_api_does_not_report(
     assert words in str(refused)
 
 
+@pytest.mark.usefixtures("amazon")
 def test_refuses_a_broker_without_room_for_the_exchanges(describe: Describe, broker: provider.Broker) -> None:
     (refused,) = preflight(describe(app_exchanges=[f"x{number}" for number in range(60)])).refused
     assert "exchange limit" in refused.what
