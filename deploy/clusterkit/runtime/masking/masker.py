@@ -309,7 +309,9 @@ def _levels(values: Any) -> Iterator[tuple[Any, Any, Any]]:
 
 @functools.lru_cache(maxsize=1_024)
 def _has_fields(kind: type) -> bool:
-    return not issubclass(kind, _WITHOUT_FIELDS) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+    return not issubclass(kind, _WITHOUT_FIELDS) or (
+        issubclass(kind, tuple) and hasattr(kind, "__match_args__")
+    )
 
 
 def _fields(value: Any) -> dict[Any, Any]:
@@ -317,7 +319,7 @@ def _fields(value: Any) -> dict[Any, Any]:
     if isinstance(value, (set, frozenset)):
         return dict(enumerate(value))
     if isinstance(value, tuple):
-        return dict(zip(getattr(value, "_fields", ()), value, strict=False))
+        return dict(zip(getattr(value, "__match_args__", ()), value, strict=False))
     state: Any = None
     with contextlib.suppress(Exception):  # a slot may be the app's own descriptor
         state = object.__getstate__(value)  # the instance's dict, or that and a dict of its slots
