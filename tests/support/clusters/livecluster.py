@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import re
 import runpy
 import shutil
 import socket
@@ -36,6 +37,7 @@ from tests.support.servers.slowdisk import SlowDisk
 #: The name under which all live clusters build and install their releases, in `.cluster`.
 _RELEASES = ".live"
 _OWN_PORTS = ("results", "flower", "metrics")
+_DELAY_LEVEL = re.compile(r"celery_delayed_\d+")
 
 
 @dataclass
@@ -43,6 +45,8 @@ class LiveCluster(LocalCluster):
     """The kit's topology, users and files on real servers. The virtual host has the cluster's name."""
 
     shared: sharedbroker.SharedBroker = field(default_factory=sharedbroker.SharedBroker)
+    #: Whether it has the 28 queues for countdowns, which take most of the time to declare and to delete.
+    has_delays: bool = True
 
     @functools.cached_property
     def _ports(self) -> dict[str, int]:
@@ -62,6 +66,9 @@ class LiveCluster(LocalCluster):
         model = self.model
         wanted = fitted(topology.definitions(model, secrets.of(model)), self.shared.version)
         wanted["exchanges"].append(wanted["exchanges"][0] | {"name": "celeryev"})  # as a worker would
+        if not self.has_delays:
+            for section, key in (("queues", "name"), ("bindings", "destination")):
+                wanted[section] = [each for each in wanted[section] if not _DELAY_LEVEL.fullmatch(each[key])]
         self.shared.api.request("POST", "definitions", wanted)
 
     def write_files(self, tasks: dict[str, str | None]) -> None:
@@ -149,6 +156,8 @@ def running(
     folder: Path,
     shared: sharedbroker.SharedBroker | None = None,
     disk: SlowDisk | None = None,
+    *,
+    has_delays: bool = True,
     **settings: Any,
 ) -> Iterator[LiveCluster]:
     """Provide a cluster with the inventory keys ``settings``. Its inventory is written below ``folder``.
@@ -156,7 +165,9 @@ def running(
     ``shared`` is its broker; by default, that of the test run. With a ``disk``, its Valkey flushes to that.
     """
     name = f"live{uuid.uuid4().hex[:8]}"
-    cluster = LiveCluster(name, folder / name, shared=shared or sharedbroker.SharedBroker())
+    cluster = LiveCluster(
+        name, folder / name, shared=shared or sharedbroker.SharedBroker(), has_delays=has_delays
+    )
     cluster.settings(**settings)
     shutil.copy(ROOT / "deploy/clusters/local/hosts.yml", cluster.directory)
     model = cluster.model

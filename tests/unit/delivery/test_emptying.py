@@ -16,6 +16,8 @@ from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, Wa
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 
+LIVE = {"has_delays": False}
+
 #: Each message expires at once, and the queue holds it for a dead-letter queue that does not exist.
 HOLDING = {
     "x-queue-type": "quorum",

@@ -26,7 +26,7 @@ from tests.support.clusters.faults import Faults, of
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 
-LIVE = {"failed_max_length": 3}
+LIVE = {"has_delays": False, "failed_max_length": 3}
 
 
 @pytest.fixture(scope="module")

@@ -26,6 +26,7 @@ from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.servers import oldbroker
 from tests.support.servers.oldbroker import OldBroker
 
+LIVE = {"has_delays": False}
 LIMIT = 3
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": LIMIT}
 CLASSIC = {"x-queue-type": "classic"}

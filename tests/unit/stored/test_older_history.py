@@ -19,6 +19,7 @@ from tests.support.harness import eventually
 from tests.support.inputs.task_events import event, record, run
 from tests.tools.samples import START
 
+LIVE = {"has_delays": False}
 NEWEST_FIRST = ["running", "delayed", "dead", "failed", "paid"]
 
 

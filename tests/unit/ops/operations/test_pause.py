@@ -9,6 +9,8 @@ from clusterkit.ops.operations import pause
 from clusterkit.runtime.monitor.queues import pausing
 from tests.support.clusters.livecluster import LiveCluster
 
+LIVE = {"has_delays": False}
+
 
 def test_a_node_that_does_not_answer_has_not_confirmed(
     live: LiveCluster, monkeypatch: pytest.MonkeyPatch

@@ -11,6 +11,7 @@ from clusterkit.ops.remote.handover import Pair
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.servers.ports import free_ports
 
+LIVE = {"has_delays": False}
 QUEUES = '{"cpu": ["cpu", "default"], "io": ["io"]}'
 NEW_IO = Pair("io.b@h4", "io@h4", ("io",))
 

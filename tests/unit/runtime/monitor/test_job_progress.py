@@ -26,6 +26,8 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.inputs.task_events import event, record, run
 from tests.unit.runtime.monitor.history.test_history_acts import acted
 
+LIVE = {"has_delays": False}
+
 
 @pytest.fixture
 def store(live: LiveCluster) -> Iterator[Any]:

@@ -23,6 +23,7 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 from tests.support.servers.resultstore import running
 
+LIVE = {"has_delays": False}
 ERRBACK: dict[str, Any] = {
     "task": "on_error",
     "args": [],

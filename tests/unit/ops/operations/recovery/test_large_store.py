@@ -17,6 +17,7 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from tests.support.clusters.livecluster import LiveCluster
 
+LIVE = {"has_delays": False}
 RESULTS = 30_000
 
 

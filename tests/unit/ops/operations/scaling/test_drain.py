@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from tests.unit.ops.conftest import Inventory
 
+LIVE = {"has_delays": False}
 CONSOLE = Console(file=io.StringIO())
 
 

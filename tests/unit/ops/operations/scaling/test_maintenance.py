@@ -19,6 +19,8 @@ from tests.unit.ops.conftest import HOSTS
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
+LIVE = {"has_delays": False}
+
 
 def test_refuses_to_stop_the_only_servers(inventory: Inventory) -> None:
     with pytest.raises(PreflightError) as refusal:

@@ -15,6 +15,7 @@ from clusterkit.runtime.errors import TaskFailedError
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT
 
+LIVE = {"has_delays": False}
 PRICE = {"__type__": "money", "__value__": "12 EUR"}
 
 

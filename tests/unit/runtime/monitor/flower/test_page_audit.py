@@ -34,6 +34,7 @@ from clusterkit.runtime.monitor.queues.dead_message import DEAD
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import eventually
 
+LIVE = {"has_delays": False}
 OpenPage = Callable[[type[Page], dict[str, str]], Any]
 
 

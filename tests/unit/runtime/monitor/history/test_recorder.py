@@ -31,6 +31,7 @@ from tests.support.harness import eventually
 from tests.support.inputs.task_events import event, run
 from tests.support.servers import provider
 
+LIVE = {"has_delays": False}
 ACT = Act("one", "drop", "operator", time.time())
 
 
