@@ -94,7 +94,7 @@ def _add_owner(body: Any, **_: Any) -> None:
 
 
 @app.task(name="plain_body")  # type: ignore[untyped-decorator]
-def plain_body(_results: Any, *, case: str, owner: Any) -> None:
+def plain_body(_results: Any, *, case: str, owner: Any = None) -> None:
     _record(case, f"body for {owner}")
 
 
