@@ -24,7 +24,6 @@ _ARGUMENTS = {
     "agent": r"(?s)-I -S -c .*exec\(json\.loads\(sys\.stdin",
     "pip": r"-P \S+/pip_lines\.py |-Pm pip ",
     "runtime": r"(-B )?-m clusterkit\.runtime\.release\.manifest |\S+/clients/\w+\.py",
-    "celery": r"-m celery --app \S+ beat ",
     "inventory": r"\S+/ansible/bin/read-inventory ",
 }
 #: The variables of the interpreter that a fork follows, or that make no difference to these programs.

@@ -43,8 +43,6 @@ _PRELOADED = {
         hashlib json logging platform shlex syslog tarfile typing urllib.request uuid
         xmlrpc.client zipfile""",
     "agent": "__future__ base64 hashlib json typing",
-    "celery": """celery.__main__ celery.app.amqp celery.app.task celery.apps.beat celery.backends.redis
-        celery.bin.celery kombu.transport.pyamqp""",
     "inventory": "ansible.cli.inventory ansible.vars.hostvars",
     "pip": "pip._internal.cli.main pip._internal.commands.download pip._internal.commands.install",
     "runtime": "clusterkit.runtime.release.manifest celery.backends.redis kombu.transport.pyamqp",
@@ -205,7 +203,8 @@ def _run(arguments: list[str]) -> None:
         exec(arguments[0], {"__name__": "__main__"})  # noqa: S102
     elif options.endswith("m"):
         sys.path[:0] = [] if "P" in options else [str(Path.cwd())]
-        sys.modules.pop(arguments[0], None)  # `runpy` warns of a module that has been imported
+        if not hasattr(sys.modules.get(arguments[0]), "__path__"):  # a package must stay
+            sys.modules.pop(arguments[0], None)  # `runpy` warns of a module that has been imported
         runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
     else:
         sys.path[:0] = [] if "P" in options else [str(Path(arguments[0]).parent)]
