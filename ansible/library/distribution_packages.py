@@ -33,16 +33,14 @@ import re
 import shutil
 import subprocess
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import replace
 from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
 from ansible.module_utils.common.sys_info import get_distribution_codename
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 DOCUMENTATION = """
 module: distribution_packages

@@ -18,8 +18,9 @@ import os
 import shlex
 import socket
 import tempfile
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_durable import flush, make_directory
@@ -31,9 +32,6 @@ from ansible.module_utils.clusterkit_firewall import (
     ruleset,
     table,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 DOCUMENTATION = """
 module: host_network

@@ -11,13 +11,11 @@ from __future__ import annotations
 import os
 import signal
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_processes import Process, belongs_to, cluster_processes, describe
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 DOCUMENTATION = """
 module: leftover_processes

@@ -35,9 +35,10 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capacity import cores_of, memory_of
@@ -52,9 +53,6 @@ from ansible.module_utils.clusterkit_preflight_paths import (
 )
 from ansible.module_utils.clusterkit_preflight_ports import check_ports
 from ansible.module_utils.clusterkit_processes import belongs_to, cluster_processes, describe
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 DOCUMENTATION = """
 module: preflight_host

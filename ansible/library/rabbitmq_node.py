@@ -19,11 +19,13 @@ from __future__ import annotations
 import http.client
 import re
 import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_rabbitmq import (
+    Api,
     BrokerError,
     NotUpError,
     View,
@@ -33,11 +35,6 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     wait_for_node,
 )
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, remedy, run, wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from ansible.module_utils.clusterkit_rabbitmq import Api
 
 DOCUMENTATION = """
 module: rabbitmq_node

@@ -8,17 +8,13 @@ only if the leaders are unevenly distributed. `commands` is the directory of the
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.clusterkit_rabbitmq import disabled_flags, path_of
+from ansible.module_utils.clusterkit_rabbitmq import Api, disabled_flags, path_of
 from ansible.module_utils.clusterkit_rabbitmq_member import MEMBER, run, wait_until
 from ansible.module_utils.clusterkit_rabbitmq_queues import Queues, add_missing_members
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from ansible.module_utils.clusterkit_rabbitmq import Api
 
 DOCUMENTATION = """
 module: rabbitmq_queues

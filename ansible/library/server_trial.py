@@ -28,13 +28,11 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 DOCUMENTATION = """
 module: server_trial

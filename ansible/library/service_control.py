@@ -14,24 +14,22 @@ Returns:
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_backends import backend_of
 from ansible.module_utils.clusterkit_logs import with_lines
 from ansible.module_utils.clusterkit_service_options import CONTROL
 from ansible.module_utils.clusterkit_services import (
+    Backend,
+    Installed,
     ServiceFailedError,
     ServiceManagerError,
     discard,
     wait_until,
 )
 from ansible.module_utils.clusterkit_slots import NEW, RETIRED, base, named
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from ansible.module_utils.clusterkit_services import Backend, Installed
 
 DOCUMENTATION = """
 module: service_control

@@ -26,16 +26,14 @@ import re
 import socket
 import ssl
 import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_logs import last_lines, with_lines
 from ansible.module_utils.clusterkit_resp import ReplyError, command, reply
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 DOCUMENTATION = """
 module: valkey_cluster

@@ -9,14 +9,12 @@ import json
 import os
 import tarfile
 import zipfile
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 from ansible.plugins.action import ActionBase
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 # The archive member that names the app's own wheel.
 _APP = "app.txt"

@@ -6,11 +6,9 @@ import gzip
 import os
 import re
 import subprocess
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+from typing import Any
 
 # Argument specification for one item of the `packages` option.
 PACKAGE: dict[str, Any] = {

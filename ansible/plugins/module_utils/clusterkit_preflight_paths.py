@@ -8,13 +8,10 @@ import re
 import socket
 import stat
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ansible.module_utils.clusterkit_preflight import MEGABYTE, Host, Problem, run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # Characters with no special meaning to shells, supervisord's configuration (%, ;, #) or Erlang's arguments.
 _PLAIN_PATH = re.compile(r"[\w./+@,=~-]+")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from ansible.module_utils.clusterkit_preflight import Host, Problem
 from ansible.module_utils.clusterkit_processes import (
@@ -16,9 +17,6 @@ from ansible.module_utils.clusterkit_processes import (
     overlaps,
     socket_owners,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 
 def check_ports(host: Host, ports: list[Mapping[str, Any]]) -> Iterator[Problem]:

@@ -9,12 +9,9 @@ from __future__ import annotations
 import os
 import socket
 import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 MARKER = "CLUSTERKIT_HOME"
 

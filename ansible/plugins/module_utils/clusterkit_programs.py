@@ -8,17 +8,15 @@ import os
 import re
 import shlex
 import stat
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.clusterkit_checksums import CHECK
 from ansible.module_utils.clusterkit_durable import flush
 from ansible.module_utils.clusterkit_files import replace
 from ansible.module_utils.clusterkit_services import ServiceManagerError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 # sockaddr_un.sun_path holds 108 bytes with the closing NUL (unix(7)); supervisord first binds
 # "<path>.<pid>", and a pid has seven digits at most (PID_MAX_LIMIT, 4194304).

@@ -10,16 +10,14 @@ import socket
 import time
 import urllib.error
 import urllib.parse
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.clusterkit_logs import lines_since, with_lines
 from ansible.module_utils.clusterkit_rabbitmq_api import HttpApi
 from ansible.module_utils.clusterkit_systemd import logged_since
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # The options that connect to the node's management plugin, as a user with the tag `administrator`.
 CONNECTION: dict[str, Any] = {

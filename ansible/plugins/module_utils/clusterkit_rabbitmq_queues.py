@@ -5,15 +5,11 @@ from __future__ import annotations
 import subprocess
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from ansible.module_utils.clusterkit_rabbitmq import BrokerError
+from ansible.module_utils.clusterkit_rabbitmq import Api, BrokerError
 from ansible.module_utils.clusterkit_rabbitmq_member import remedy, wait_until
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from ansible.module_utils.clusterkit_rabbitmq import Api
 
 # Timeout of a RabbitMQ CLI call in seconds. Growing a queue copies all its messages.
 _TIMEOUT = 600

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils.clusterkit_processes import MARKER
-from ansible.module_utils.clusterkit_services import ServiceManagerError, discard
+from ansible.module_utils.clusterkit_services import Backend, Installed, ServiceManagerError, State, discard
 from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, RETIRED, Member, base, decide, in_slot, slot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from ansible.module_utils.clusterkit_services import Backend, Installed, State
 
 # Names that need no quoting in any file, and that supervisord does not mistake for a group.
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]*")

@@ -8,11 +8,9 @@ The mark is stored, so that the next Ansible run can resume or clean up an inter
 from __future__ import annotations
 
 import string
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+from typing import Any
 
 ACTIVE, NEW, RETIRED = "active", "new", "retired"
 

@@ -5,16 +5,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ansible.module_utils import clusterkit_unit_options as common
 from ansible.module_utils.clusterkit_checksums import CHECK
 from ansible.module_utils.clusterkit_service_options import SERVICE
 from ansible.module_utils.clusterkit_slots import ACTIVE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 # Directories of the unit files and of the <service>.env files.
 UNITS = Path("/etc/systemd/system")

@@ -22,15 +22,13 @@ import time
 import venv
 import zipfile
 from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ansible.module_utils.clusterkit_durable import flush_tree, make_directory
 from ansible.module_utils.clusterkit_files import replace
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
 
 _PACKAGES = "lib/python{}/site-packages"
 # Where the folders of a wheel's `.data` directory go. {} is the Python version.

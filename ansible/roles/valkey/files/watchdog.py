@@ -22,19 +22,17 @@ import ssl
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import fence
 import resp
 import store_election
 import trim_aof
 from store_election import MARK, PROMOTABLE, Phase, Position, RefusedError, Sentinel, Store
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 #: Seconds between two marks, and to wait for a connection or a reply.
 _INTERVAL, _TIMEOUT = 1.0, 2.0

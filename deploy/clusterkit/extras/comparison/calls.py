@@ -11,12 +11,10 @@ import json
 import sys
 import urllib.parse
 import urllib.request
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 #: Seconds to wait for a page.
 PAGE_TIMEOUT: Final = 30.0

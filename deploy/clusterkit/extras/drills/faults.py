@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final  # noqa: TID251
+from typing import Final
 lazy from collections.abc import Callable
 lazy from contextlib import AbstractContextManager
 
@@ -19,11 +19,9 @@ from clusterkit.extras.lab import power
 from clusterkit.extras.lab.machines import Lab
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
+lazy from clusterkit.extras.drills.context import FaultContext
+lazy from clusterkit.extras.drills.disks import Server
 lazy from clusterkit.ops.inventory.model import Cluster
-
-if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
-    from clusterkit.extras.drills.context import FaultContext
-    from clusterkit.extras.drills.disks import Server
 
 #: The fewest brokers that keep a majority without one of them.
 _MAJORITY: Final = 3

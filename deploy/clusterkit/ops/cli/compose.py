@@ -8,13 +8,7 @@ import typer
 
 from clusterkit.ops.build.images import COMPOSE_RELEASES, ComposeRelease
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stderr, stdout
-from clusterkit.ops.cli.options import (
-    ROOT,
-    AllowMissing,
-    Json,
-    OwnClusterName,
-    command_group,
-)
+from clusterkit.ops.cli.options import ROOT, AllowMissing, Json, OwnClusterName, command_group
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import BadInputError, NoClusterError

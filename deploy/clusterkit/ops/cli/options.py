@@ -16,10 +16,7 @@ from clusterkit.ops.cli.headings import SHORT
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
-from clusterkit.runtime.errors import (
-    BadInputError,
-    NoClusterError,
-)
+from clusterkit.runtime.errors import BadInputError, NoClusterError
 lazy from clusterkit.ops.inventory import loader
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.remote import reachability

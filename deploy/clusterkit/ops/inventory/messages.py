@@ -9,15 +9,7 @@ lazy from pydantic_core import ErrorDetails
 
 from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource
 from clusterkit.ops.inventory.hooks import Hooks
-from clusterkit.ops.inventory.model import (
-    Alerts,
-    Ports,
-    Producer,
-    QueueSettings,
-    Settings,
-    Sizes,
-    WorkerNode,
-)
+from clusterkit.ops.inventory.model import Alerts, Ports, Producer, QueueSettings, Settings, Sizes, WorkerNode
 from clusterkit.ops.inventory.model.settings import HostSource
 from clusterkit.ops.inventory.yaml_source import KeyPath, describe_value
 from clusterkit.runtime.util.suggest import did_you_mean

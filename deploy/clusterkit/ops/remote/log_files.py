@@ -10,12 +10,10 @@ import itertools
 import os
 import re
 from collections import deque
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from typing import Any
 
 # Lines kept from the start and the end of a long log. An Erlang node logs why it exited in its first lines,
 # Python in its last traceback.

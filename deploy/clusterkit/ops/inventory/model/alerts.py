@@ -5,11 +5,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
-from clusterkit.ops.inventory.app_variables import (
-    NO_SOURCE,
-    Secret,
-    SecretSource,
-)
+from clusterkit.ops.inventory.app_variables import NO_SOURCE, Secret, SecretSource
 from clusterkit.ops.inventory.model.fields import MailServer
 from clusterkit.ops.inventory.strict import Model
 

@@ -6,10 +6,7 @@ from typing import Annotated, Any, Final, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
 
-from clusterkit.ops.inventory.app_variables import (
-    Environment,
-    SecretSources,
-)
+from clusterkit.ops.inventory.app_variables import Environment, SecretSources
 from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Directories, Name, Names, Size
 from clusterkit.ops.inventory.model.server_settings import UnitSettings
 from clusterkit.ops.inventory.strict import Model

@@ -11,7 +11,7 @@ import os
 import shutil
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final  # noqa: TID251
+from typing import Final
 lazy from collections.abc import Iterator
 lazy from pathlib import Path
 
@@ -40,11 +40,9 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import STATICS
 from clusterkit.runtime.core.store import paused_queues, revokes
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy.up import Deployed
 lazy from clusterkit.ops.state.records.drain_marks import DrainMark
 lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
-
-if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
-    from clusterkit.ops.operations.deploy.up import Deployed
 
 #: The mode of a file whose own was not recorded. It may contain a password.
 _PRIVATE: Final = 0o600

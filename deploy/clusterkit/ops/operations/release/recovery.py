@@ -5,7 +5,6 @@ Advice names each release by its ID, because a bare `rollback` means another rel
 
 import shlex
 from dataclasses import dataclass
-from typing import TYPE_CHECKING  # noqa: TID251
 lazy from collections.abc import Sequence
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
@@ -21,12 +20,10 @@ from clusterkit.runtime.errors import InterruptedByUserError
 from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.remedies import Run
+lazy from clusterkit.ops.operations.release.canary import Watch
 lazy from clusterkit.ops.operations.scaling import scale
 lazy from clusterkit.ops.remote.playbook import PlaybookError, PlaybookInterruptedError
-
-if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
-    from clusterkit.ops.operations.release.canary import Watch
-    from clusterkit.ops.state.records.release_entry import ReleaseEntry
+lazy from clusterkit.ops.state.records.release_entry import ReleaseEntry
 
 
 @dataclass(frozen=True)

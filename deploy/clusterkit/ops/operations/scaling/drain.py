@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final  # noqa: TID251
+from typing import Any, Final
 
 lazy from celery import Celery
 lazy from rich.console import Console
@@ -35,9 +35,7 @@ from clusterkit.runtime.util.plurals import counted
 lazy from clusterkit.ops.common.progress import Progress
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.operations.deploy.up import Deployed
-
-if TYPE_CHECKING:  # a dataclass would resolve these imports if they were lazy
-    from clusterkit.ops.state.records.drain_marks import DrainMark
+lazy from clusterkit.ops.state.records.drain_marks import DrainMark
 
 _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"
 #: The progress phases of `finish_tasks`.
