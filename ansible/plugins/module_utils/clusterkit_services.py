@@ -162,14 +162,14 @@ def attempts(service: Installed) -> int:
     return 1 if service.mark == NEW else _ATTEMPTS
 
 
-def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.05) -> bool:
+def wait_until(condition: Callable[[], bool], timeout: float) -> bool:
     """Poll `condition` for up to `timeout` seconds and return whether it became true."""
     started = time.monotonic()
     while not condition():
         if (waited := time.monotonic() - started) > timeout:
             return False
         # Back off: 20 queries of supervisord a second take CPU time from the services that are starting.
-        time.sleep(max(pause, min(waited / 20, 0.3)))
+        time.sleep(max(0.05, min(waited / 20, 0.3)))
     return True
 
 
