@@ -6,7 +6,8 @@ import argparse
 import json
 import os
 import sys
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 import redis.exceptions
 from amqp.exceptions import ChannelError
@@ -27,9 +28,6 @@ from clusterkit.runtime.errors import (
 )
 from clusterkit.runtime.util import json_arguments
 from clusterkit.runtime.util.pipes import is_read
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 __all__ = ["argument_parser", "read_arguments", "run", "submit"]
 

@@ -6,10 +6,7 @@ any other clusterkit module.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
 
 _STATES = {
     "active": "RUNNING",

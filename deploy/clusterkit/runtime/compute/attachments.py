@@ -10,17 +10,15 @@ A message with attachments has its own content type, and is decoded into JSON's 
 from __future__ import annotations
 
 import binascii
+from collections.abc import Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kombu import serialization
 from kombu.utils.encoding import ensure_bytes
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 #: The serializer of a message whose last positional argument is `bytes`.
 SERIALIZER: Final = "clusterkit-call"

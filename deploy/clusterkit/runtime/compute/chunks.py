@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from clusterkit.runtime.compute.attachments import NOTHING, Encoded
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The calls' return values, and their exceptions by call index.
 Outcomes = tuple[list[Any], dict[int, BaseException]]

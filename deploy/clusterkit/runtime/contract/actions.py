@@ -10,10 +10,11 @@ from __future__ import annotations
 import json
 import os
 import shlex
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.store_keys import AUDIT_PREFIX
@@ -24,9 +25,6 @@ from clusterkit.runtime.errors import (
     PublishTimeoutError,
     WaitTimeoutError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: The type of the event that has an `Act`, and in `uuids` the ids of its tasks.
 EVENT: Final = "clusterkit-action"

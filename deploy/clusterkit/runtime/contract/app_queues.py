@@ -6,10 +6,8 @@ Exports for stock Celery have a copy of this module, so it imports only the stan
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
+from typing import Final
 
 #: Names that Celery, RabbitMQ and clusterkit use for their own queues, exchanges and routing keys.
 RESERVED: Final = (

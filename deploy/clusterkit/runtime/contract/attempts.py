@@ -12,16 +12,14 @@ that is not sent yet.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.failure_record import without_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 #: The event's field. It is None in a further event about an attempt that another event reports.
 FIELD: Final = "attempt"

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 #: The content type of an executor's message that has raw bytes after its JSON (`compute.attachments`).
 CALL_CONTENT_TYPE: Final = "application/x-clusterkit-call"

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import operator
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import Any, Final, TypedDict
 
 from clusterkit.runtime.contract import store_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 #: Seconds between reports, and until a report expires.
 INTERVAL: Final = 10.0

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from clusterkit.runtime.contract.headers import FAILURE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 #: The name of the exchange and of the queue that keep a copy of each failed task's message.
 FAILED: Final = "celery.failed"

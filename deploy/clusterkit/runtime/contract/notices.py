@@ -6,10 +6,8 @@ imports nothing from clusterkit.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final
 
 #: The exchange of producers and the scheduler. From it, the history accepts only `task-sent`.
 EXCHANGE: Final = "clusterkit.sent"

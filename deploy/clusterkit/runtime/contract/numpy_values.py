@@ -15,10 +15,8 @@ import functools
 import importlib
 import math
 import sys
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any, Final
 
 #: The `__type__` of the value, in the envelope that kombu has for registered types.
 MARKER: Final = "clusterkit.numpy"

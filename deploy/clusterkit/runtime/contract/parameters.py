@@ -9,13 +9,11 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from collections.abc import Iterator, Mapping
 from inspect import Parameter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.contract import workflow
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format

@@ -10,10 +10,8 @@ This file must not import clusterkit: `producer export` copies it into programs 
 from __future__ import annotations
 
 from bisect import bisect
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 #: The priority of the call, as an integer.
 HEADER: Final = "clusterkit-priority"

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from kombu import compression, serialization
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The field with the exact value: its content type, its content encoding and its bytes in Base64.
 EXACT: Final = "clusterkit-exact"

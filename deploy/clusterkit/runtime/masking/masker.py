@@ -19,7 +19,7 @@ import functools
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import date
 from enum import Enum
@@ -27,15 +27,12 @@ from itertools import chain, compress, islice, repeat, takewhile
 from numbers import Number
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 from weakref import WeakValueDictionary
 
 from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.masking import hidden_arguments, previews, secret_patterns, secret_values
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
 
 Secrets: TypeAlias = secret_values.Secrets
 MASK: Final = previews.MASK

@@ -5,11 +5,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 MASK: Final = "***"
 #: Characters for the positional arguments, and as many for the keyword arguments. The history keeps 2,000.

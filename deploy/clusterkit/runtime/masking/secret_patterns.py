@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 #: The start and the end of a secret in a text, and the quotation mark to put around its mask.
 Span = tuple[int, int, str]

@@ -8,15 +8,13 @@ from __future__ import annotations
 import json
 import re
 from bisect import bisect_left
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import compress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, quote_plus, unquote
 
 from clusterkit.runtime.masking import secret_patterns
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 #: A shorter secret is found only as a whole word: 2045 is not a part of 120456.
 _UNMISTAKABLE: Final = 12

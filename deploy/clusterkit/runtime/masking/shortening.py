@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 from kombu.utils import json
 
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: Replaces the middle of a longer text. The masker looks for parts of secrets beside it.
 GAP: Final = "\n[... {:,} characters left out ...]\n"

@@ -12,12 +12,10 @@ overwrite their own records of that while they boot, so the healer keeps one in 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Final, Self
 
 #: A file in the node's directory: a Unix time, then the majority with which the node has run since.
 LAST_PEERS: Final = "last-peers"

@@ -9,16 +9,14 @@ from __future__ import annotations
 import contextlib
 import random
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from redis.exceptions import ResponseError
 
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.monitor.catalogue.store_capacity import Forecast
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _RESULT_PREFIX: Final = b"celery-task-meta-"
 _SAMPLE_SIZE: Final = 1_000

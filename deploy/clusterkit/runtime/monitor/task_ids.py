@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: Only random ids are shortened. An app's own id, such as `order-12`, may be the start of another task's.
 _WHOLE, _SHORT = re.compile("[0-9a-f-]{32,}"), re.compile("[0-9a-f-]{8,}")

@@ -16,15 +16,13 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.release import environment, hook
 from clusterkit.runtime.util.pipes import is_read
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The exit code for a program that cannot be started, as in a shell.
 _NOT_STARTED: Final = 127

@@ -18,11 +18,9 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Final
 
 VARIABLE: Final = "CLUSTERKIT_ENVIRONMENT"
 #: This module's name in service commands.

@@ -18,17 +18,15 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.core.config import app_setup, url_variables
 from clusterkit.runtime.masking.masker import masked
 from clusterkit.runtime.masking.secret_patterns import passwords_in
 from clusterkit.runtime.release.environment import text_of, with_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: The exit code of a command that timed out, as in timeout(1).
 TIMED_OUT: Final = 124

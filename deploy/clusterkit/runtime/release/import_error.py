@@ -6,10 +6,8 @@ import contextlib
 import logging
 import re
 import traceback
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator
+from typing import Final
 
 #: Marks the summary's lines among the app's own output.
 _MARK: Final = "clusterkit-import-error: "

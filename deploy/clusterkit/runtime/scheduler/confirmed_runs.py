@@ -8,7 +8,8 @@ import signal
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from amqp.exceptions import MessageNacked
 from celery.beat import Scheduler
@@ -18,9 +19,6 @@ from redis.exceptions import RedisError
 from clusterkit.runtime.compat.scheduler import beat
 from clusterkit.runtime.core.config import stops
 from clusterkit.runtime.errors import RefusedError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _log = get_logger("celery.beat")
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -15,9 +16,6 @@ from clusterkit.runtime.compat.app import redirect
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.core.config.celery_settings import NO_LOSS
 from clusterkit.runtime.testing import _command
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
 
 
 @dataclass(frozen=True)

@@ -9,15 +9,13 @@ import shutil
 import subprocess
 import sysconfig
 import tempfile
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Iterator
+from typing import Any, NoReturn
 
 import pytest
 
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @contextlib.contextmanager

@@ -13,15 +13,13 @@ from __future__ import annotations
 import functools
 import socket
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import amqp
 from amqp.transport import SSLTransport, _AbstractTransport
 
 from clusterkit.runtime.compat.amqp.wire import reset_on_timeout
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _MARK = "clusterkit_patched"
 #: Seconds for which a failed address is tried last. Longer than the longest retry interval (kombu's 30 s plus

@@ -8,15 +8,13 @@ import functools
 import inspect
 import os
 import select
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import amqp
 
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.util.watchdog import watchdog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: A heartbeat frame: type 8, channel 0, size 0, end marker (AMQP 0-9-1, section 4.2.7).
 _FRAME: Final = b"\x08\0\0\0\0\0\0\xce"

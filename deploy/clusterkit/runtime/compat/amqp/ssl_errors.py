@@ -10,10 +10,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import ssl
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any, Final
 
 #: The methods that call OpenSSL directly. All others go through these.
 _METHODS: Final = ("do_handshake", "read", "send", "write", "unwrap")

@@ -8,9 +8,10 @@ import itertools
 import os
 import sys
 import threading
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import Celery, _state
 from celery.app.amqp import AMQP
@@ -24,9 +25,6 @@ from celery.utils.imports import load_extension_class_names
 from celery.utils.text import match_case
 from kombu import Connection
 from kombu.utils.imports import symbol_by_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 #: `$CELERY_LOADER` in a producer's `celery.env`.
 _EXPORTED_LOADER = "cluster_celery.loader:Loader"

@@ -13,16 +13,13 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Container, Mapping
+from typing import Any, Final
 
 from celery.app.amqp import Queues
 from celery.exceptions import QueueNotFound
 from kombu import Exchange
 from kombu.common import Broadcast
-
-if TYPE_CHECKING:
-    from collections.abc import Container
 
 #: The publish options that select a destination.
 DESTINATION: Final = ("queue", "exchange", "exchange_type", "routing_key")

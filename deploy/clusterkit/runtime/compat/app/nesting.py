@@ -7,13 +7,11 @@ chain by itself. ``chain(group, group, group)`` is such a case, because its firs
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from celery import Task, canvas
 from celery.canvas import _chain, chord, group, maybe_signature
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _prepare_steps: Final = _chain.prepare_steps
 _freeze_unroll: Final = group._freeze_unroll

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kombu.utils import json
 
 from clusterkit.runtime.contract import numpy_values
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _is_enabled: Final = ContextVar("numpy_is_enabled", default=True)
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from clusterkit.runtime.contract import priority_order
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 
 def converting(send: Callable[..., Any], steps: Sequence[int]) -> Callable[..., Any]:

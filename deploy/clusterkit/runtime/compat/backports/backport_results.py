@@ -6,16 +6,14 @@ import contextlib
 import selectors
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 from celery import uuid
 from celery.backends import redis as celery_redis
 from celery.canvas import group, maybe_signature
 
 from clusterkit.runtime.compat.results import dependents
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class Backend(celery_redis.SentinelBackend):

@@ -18,8 +18,9 @@ import os
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Mapping
 from types import BuiltinFunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import amqp
 from celery.exceptions import SoftTimeLimitExceeded
@@ -28,9 +29,6 @@ from celery.utils.time import utcoffset
 
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.masking import masker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 import contextlib
 import socket
 import uuid
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import kombu
 from amqp.exceptions import AccessRefused
@@ -16,9 +17,6 @@ from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
 from clusterkit.runtime.contract import inspection
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 
 def ask(  # noqa: PLR0913 - the options of `Control.broadcast`

@@ -12,15 +12,13 @@ import json
 import re
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from celery import signals
 
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.util.memory import resident
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: Seconds between measurements of the processes' memory.
 SIZE_INTERVAL: Final = 0.5

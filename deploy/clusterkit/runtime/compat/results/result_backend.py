@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from celery import states
 from celery.backends import redis as celery_redis
@@ -10,9 +11,6 @@ from celery.backends import redis as celery_redis
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.backports import backport_results
 from clusterkit.runtime.compat.results import dependents
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 versions.require_backend_hooks(celery_redis.RedisBackend, "_unpack_chord_result", "_chord_result_expires")
 versions.require_backend_hooks(celery_redis.ResultConsumer, "_locked")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import redis.client
 import redis.exceptions
@@ -20,9 +21,6 @@ from kombu.utils.compat import detect_environment
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.backports import backport_results
 from clusterkit.runtime.compat.results.redis_client import CONNECTION_ERRORS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 logger = get_logger(__name__)
 

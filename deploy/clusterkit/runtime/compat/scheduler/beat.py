@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Iterator
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any, Final
 
 _LIBRARIES: Final = ("builtins", "celery.", "clusterkit.runtime.", "django_celery_beat.", "redbeat.")
 #: The methods through which an entry of `beat_schedule` passes, in a scheduler and in its entry class.

@@ -8,14 +8,12 @@ import os
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from celery.concurrency.base import BasePool, apply_target
 
 from clusterkit.runtime.util.subprocesses import SharedRun
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: Seconds between checks whether the tasks of a stopping pool have finished.
 _POLL_INTERVAL: Final = 0.05

@@ -11,15 +11,13 @@ import json
 import os
 import sys
 import sysconfig
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.core.config import url_variables
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 #: A package without code that the build adds to a release, and its file with the release's `app_setup`.
 SETTINGS_PACKAGE: Final = "clusterkit_release"

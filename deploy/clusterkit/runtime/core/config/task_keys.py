@@ -15,11 +15,12 @@ import inspect
 import math
 import pickle
 import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 from string import Formatter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from celery.utils.time import rate
@@ -28,9 +29,6 @@ from kombu.utils import json
 from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 #: Request field that the worker sets: the name and token of a unique run's lease, or the shared result.
 UNIQUE: Final = "clusterkit-unique"

@@ -5,10 +5,8 @@ Each process replaces them from its own cluster file, so it gets its own user an
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final
 
 BROKER: Final = "$CLUSTERKIT_BROKER_URL"
 RESULTS: Final = "$CLUSTERKIT_RESULT_URL"

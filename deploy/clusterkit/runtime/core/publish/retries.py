@@ -6,11 +6,9 @@ cannot tell, because an app may send the message in its own way, and raise a ``R
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 
 class Run:

@@ -7,15 +7,13 @@ they only trace a call. Leaving out whatever differs between two calls would als
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from kombu.utils import json
 
 from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.core.store.task_context import TaskContext
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 #: The names of W3C's trace context, Sentry, Zipkin, Jaeger, Datadog, New Relic, Elastic, AWS and Google, of
 #: request IDs, and any that the app starts with `trace-`.

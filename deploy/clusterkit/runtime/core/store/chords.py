@@ -7,9 +7,10 @@ import contextlib
 import json
 import re
 import threading
+from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from celery import states
 from celery.canvas import chord, group, maybe_signature
@@ -32,9 +33,6 @@ from clusterkit.runtime.core.store import chord_state, task_context, write_behin
 from clusterkit.runtime.core.store.chord_state import ChordState
 from clusterkit.runtime.core.store.replication import SMALL_VALUE, ReplicatedBackend
 from clusterkit.runtime.masking import masker
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Celery's logger, because an app's log filters know its messages about chords.
 logger = get_logger("celery.backends.redis")

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.contract.store_keys import HANGS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 BLOCKED: Final = "blocked"
 KILLED: Final = "killed"

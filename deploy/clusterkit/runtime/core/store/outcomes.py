@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import redis.exceptions
 from celery import states
@@ -27,9 +28,6 @@ from clusterkit.runtime.errors import (
     ResultsExpiredError,
     WaitTimeoutError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 #: The limits of one read, in results and in bytes. The store serves other clients between reads.
 _BATCH, _BATCH_BYTES = 1_000, 8 * 2**20

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from celery import states
 from celery.contrib.abortable import ABORTED
@@ -12,9 +13,6 @@ from celery.utils.functional import maybe_list
 
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.store_keys import REPORT_WINDOW
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 KEY: Final = store_keys.REVOKED
 #: An argument of the `revoke` control command: the sender has stored the revoke.

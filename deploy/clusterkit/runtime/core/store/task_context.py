@@ -36,8 +36,9 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from amqp import serialization as amqp_serialization
 from celery.app.task import Context
@@ -47,9 +48,6 @@ from clusterkit.runtime.compat.app.call_path import can_change_arguments
 from clusterkit.runtime.contract import custom_properties, parameters, workflow, x_death
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.workflow import ERRBACKS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 #: The field of the stand-in's first argument that holds `TaskContext.encoded`. Older records lack it.
 FIELD: Final = "clusterkit_context"

@@ -14,14 +14,12 @@ import math
 import mmap
 import os
 import time
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from clusterkit.runtime.core import server_waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The size in bytes above which a task stores its own result. A batch's shared memory must hold several.
 LARGEST: Final = 16_384

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, entry
 from clusterkit.runtime.monitor.catalogue.observations import Brokers
 from clusterkit.runtime.remedies import Heals, Manual, Repair
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: What the other brokers and the status say about a node that does not serve.
 _SYMPTOMS: Final = ("broker-down", "broker-cut-off", "broker-unreachable")

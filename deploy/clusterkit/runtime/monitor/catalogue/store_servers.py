@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.monitor import store_election
 from clusterkit.runtime.monitor.catalogue import alerts
@@ -12,9 +13,6 @@ from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Findi
 from clusterkit.runtime.monitor.catalogue.observations import Unreachable
 from clusterkit.runtime.monitor.store_election import Election, Phase, Sentinel, Store
 from clusterkit.runtime.remedies import Heals, Manual, Remedy, Repair
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _LOST_GUIDE: Final = "docs/troubleshooting.md#a-lost-master-after-a-power-cut"
 DAMAGE_GUIDE: Final = "docs/troubleshooting.md#a-damaged-result-store"

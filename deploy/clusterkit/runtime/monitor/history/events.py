@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from clusterkit.runtime.contract import actions
 from clusterkit.runtime.contract.attempts import (
@@ -19,9 +20,6 @@ from clusterkit.runtime.contract.attempts import (
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
 from clusterkit.runtime.masking import masker
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _LONGEST_TRACEBACK: Final = LONGEST_TEXT + 100  # workers have already cut out the middle, and marked that
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import math
 from array import array
 from collections import Counter
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
+from typing import Final
 
 #: The middle of the first bucket in seconds, and the buckets for each doubling.
 _SHORTEST: Final = 0.0001

@@ -5,14 +5,12 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from clusterkit.runtime.contract.attempts import FINAL, State, text
 from clusterkit.runtime.monitor.history import schema, text_search
 from clusterkit.runtime.monitor.history.tasks import DROPPED, VIEWS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 FAILURE: Final = schema.CODES[State.FAILURE]
 #: As `Task.closure` and `Task.is_kept`.

@@ -6,14 +6,12 @@ Any positional argument may be a secret, so those of a task with unknown paramet
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.masking import hidden_arguments, masker, previews
 from clusterkit.runtime.masking.masker import MASK
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 #: The headers with the texts of the positional and the keyword arguments.
 ARGUMENT_HEADERS: Final = ("argsrepr", "kwargsrepr")

@@ -6,7 +6,8 @@ duplicate's result is stored as usual, and its callbacks, chain and chord contin
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from celery.utils.log import get_logger
 from kombu.serialization import dumps, loads, prepare_accept_content
@@ -15,10 +16,6 @@ from kombu.utils.encoding import str_to_bytes
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config.task_keys import UNIQUE, is_unique
 from clusterkit.runtime.core.store import backend, leases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 logger = get_logger(__name__)
 

@@ -6,7 +6,8 @@ Each running task also occupies a pool thread, which blocks until the task's cor
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from celery.concurrency import thread
 
@@ -14,9 +15,6 @@ from clusterkit.runtime.compat.worker import task_log
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.core.asyncio.django_threads import ClosingThreads
 from clusterkit.runtime.core.config.app_choices import KEPT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class TaskPool(thread.TaskPool):

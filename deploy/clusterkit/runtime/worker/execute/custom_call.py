@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery.app.trace import task_has_custom
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat.worker import async_tasks
 from clusterkit.runtime.core.asyncio import event_loop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
 
 logger = get_logger(__name__)
 

@@ -18,8 +18,9 @@ import os
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter, LoggingProxy
@@ -27,9 +28,6 @@ from celery.utils.log import ColorFormatter, LoggingProxy
 from clusterkit.runtime.contract.attempts import LONGEST_LOG
 from clusterkit.runtime.core.config.json_log import JsonLines
 from clusterkit.runtime.masking import masker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: Enough of the shortest lines to fill `LONGEST_LOG`.
 _MAX_LINES: Final = 256

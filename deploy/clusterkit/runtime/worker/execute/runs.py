@@ -9,8 +9,9 @@ import pickle
 import resource
 import sys
 import time
+from collections.abc import Callable
 from multiprocessing import get_context
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
@@ -23,9 +24,6 @@ from clusterkit.runtime.compat.internals import exception_of
 from clusterkit.runtime.worker.execute import log_lines
 from clusterkit.runtime.worker.settle.ending import Usage
 from clusterkit.runtime.worker.settle.failures import HardTimeLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: Bytes per unit of `ru_maxrss`.
 _RSS_UNIT: Final = 1 if sys.platform == "darwin" else 1_024

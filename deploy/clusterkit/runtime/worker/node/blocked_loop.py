@@ -16,7 +16,8 @@ import math
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Collection
+from typing import Any, Final, Protocol
 
 from celery.concurrency import solo
 from celery.worker.state import active_requests
@@ -33,9 +34,6 @@ from clusterkit.runtime.core.store import hangs, leases
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 #: Seconds between the ticks of the loop, and between the thread's checks.
 _INTERVAL: Final = 2.0

@@ -13,8 +13,9 @@ import heapq
 import os
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from celery.utils.log import get_logger
 from celery.worker.control import control_command, inspect_command
@@ -38,9 +39,6 @@ from clusterkit.runtime.util.suggest import did_you_mean
 from clusterkit.runtime.util.watchdog import STOP_VARIABLE
 from clusterkit.runtime.worker.node.workload import slot_usage
 from clusterkit.runtime.worker.protocols import Connected, ControlState, PoolOwner
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
 
 logger = get_logger(__name__)
 

@@ -13,7 +13,8 @@ import os
 import signal
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterator
+from typing import Any, Final, Protocol
 
 from amqp.exceptions import RecoverableConnectionError
 from celery import signals
@@ -27,9 +28,6 @@ from clusterkit.runtime.compat.worker.consumer import delegate_timers, run_timer
 from clusterkit.runtime.util.watchdog import STOP_VARIABLE
 from clusterkit.runtime.worker.settle import republish
 from clusterkit.runtime.worker.settle.requeue import Backlog
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 logger = get_logger(__name__)
 
