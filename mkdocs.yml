@@ -50,6 +50,7 @@ nav:
   - Get started:
       - howto/install.md
       - tutorial.md
+      - concepts.md
       - troubleshooting.md
   - Deploy your app:
       - howto/bring-your-own-app.md
@@ -70,6 +71,7 @@ nav:
       - howto/migrate.md
       - howto/sizing.md
   - Operate:
+      - howto/production.md
       - howto/release.md
       - howto/team.md
       - howto/operate.md

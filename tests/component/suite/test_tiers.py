@@ -25,7 +25,7 @@ def test_the_gate_or_the_release_tests_check_every_guarantee(pytestconfig: pytes
 
     items = pytestconfig.stash[COLLECTED]
     checked = functions([item for target in (*GATE, "test-release") for item in select(items, target)])
-    cited = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/promises.md").read_text(encoding="utf-8")))
+    cited = set(re.findall(r"`(test_\w+)`", (ROOT / "tests/guarantees.md").read_text(encoding="utf-8")))
     assert "test_a_killed_broker_loses_no_confirmed_task" in cited
     unchecked = (cited & functions(items)) - checked
     assert unchecked == set(), "mark each test `gate`, or `release` if it is too long for CI"

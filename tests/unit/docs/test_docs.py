@@ -19,10 +19,12 @@ DOCS = ROOT / "docs"
 INDEX = DOCS / "README.md"
 GENERATED = DOCS / "reference" / "README.md"
 CHANGES = ROOT / "CHANGELOG.md"
+GUARANTEES = ROOT / "tests" / "guarantees.md"
 PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     *(ROOT / folder / "README.md" for folder in ("ansible", "compose", "deploy", "tasks", "tests")),
+    GUARANTEES,
     *sorted(DOCS.glob("**/*.md")),
 ]
 
@@ -110,9 +112,7 @@ def test_the_change_log_has_a_section_for_this_version() -> None:
 
 
 def test_every_promise_names_a_test_that_exists() -> None:
-    rows = re.findall(
-        r"^\| .+[.|] \| (.+) \|$", (DOCS / "promises.md").read_text(encoding="utf-8"), re.MULTILINE
-    )
+    rows = re.findall(r"^\| .+[.|] \| (.+) \|$", GUARANTEES.read_text(encoding="utf-8"), re.MULTILINE)
     files = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
     assert rows
     assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
