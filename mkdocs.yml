@@ -93,6 +93,7 @@ nav:
       - reference/README.md
       - reference/init.md
       - reference/pages.md
+      - reference/hosts.md
       - reference/formats.md
   - Generated references:
       - reference/cli.md
