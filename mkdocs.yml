@@ -94,6 +94,7 @@ nav:
       - reference/init.md
       - reference/pages.md
       - reference/hosts.md
+      - reference/workers.md
       - reference/formats.md
   - Generated references:
       - reference/cli.md
