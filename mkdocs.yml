@@ -95,6 +95,7 @@ nav:
       - reference/pages.md
       - reference/hosts.md
       - reference/workers.md
+      - reference/releases.md
       - reference/formats.md
   - Generated references:
       - reference/cli.md
