@@ -1,4 +1,4 @@
-"""Simulated releases over many run times and rates. docs/howto/release.md summarizes the results."""
+"""Simulated releases over many run times and rates. docs/reference/releases.md summarizes the results."""
 
 # ruff: noqa: S311, T201
 
