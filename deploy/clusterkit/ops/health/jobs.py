@@ -1,4 +1,4 @@
-"""Check that each running service does its job. docs/howto/operate.md#health-checks lists the checks.
+"""Check that each running service does its job. docs/reference/hosts.md#what-the-status-checks lists them.
 
 The brokers, the worker nodes and the store's master already answer `facts.collect`.
 """
