@@ -86,8 +86,7 @@ GROUPS = {
             "ops/health/probes": "gather skip_busy_nodes finish is_busy",
             "ops/health/jobs": "faults _replica",
             "ops/health/status": "_serving",
-            "runtime/monitor/queues/health": "of_broker replicas_in_sync of_queues of_stalls of_retries"
-            " missing_replicas _of_length of_chords",
+            "runtime/monitor/queues/health": "replicas_in_sync missing_replicas not_forwarded",
             "runtime/monitor/quorum_members": "members_down",
             "runtime/monitor/history/review": "run _of_nodes",
             "ops/config/monitoring": "tells_nobody",
