@@ -12,8 +12,13 @@ lazy from pathlib import Path
 lazy from dotenv import parser
 
 from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
-from clusterkit.runtime.masking import masker
+from clusterkit.runtime.masking import masker, secret_patterns
 
+#: The masker's names, and two that are secrets only as variables. `pw` must end a word.
+_SECRET_NAME: Final = re.compile(
+    "|".join("pw(?![a-z])" if name == "pw" else name for name in (*secret_patterns.KEYS, "private", "dsn")),
+    re.IGNORECASE,
+)
 #: A URL with a login, a password in a connection string, or a long run of letters and digits.
 _SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\d)[a-z\d]{16}", re.IGNORECASE)
 #: A variable with the path of a file, which may hold a secret but is none.
@@ -144,6 +149,5 @@ def looks_secret(name: str, value: str) -> bool:
         return False
     if _PUBLIC_URL.fullmatch(value) and not re.search("SECRET|HOOK", name, re.IGNORECASE):
         return False
-    # Each word counts here, as in AUTH_CODE, because `init` commits a variable that it takes for public.
-    has_secret_name = any(masker.is_sensitive(f"_{word}") for word in (name, *name.split("_")))
-    return has_secret_name or bool(_SECRET_VALUE.search(value) or masker.masked(value) != value)
+    # `init` commits a variable that it takes for public, so a name also counts within a word, as in AUTHCODE.
+    return bool(_SECRET_NAME.search(name) or _SECRET_VALUE.search(value) or masker.masked(value) != value)

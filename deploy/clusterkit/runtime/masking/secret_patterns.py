@@ -17,6 +17,8 @@ Span = tuple[int, int, str]
 KEYS: Final = (
     *("password", "passwd", "passphrase", "pass", "pwd", "pw", "secret", "salt", "token", "credential"),
     *("authorization", "auth", "cookie", "jwt", "key", "hook", "hook_url", "card_number", "cvv"),
+    # Unlike `key`, these also count with a space, as in "API Key", and within a word, as in ACCESSKEYID.
+    *("api_key", "access_key", "auth_key", "private_key", "secret_key"),
 )
 #: Where `key` and `pass` name no secret. These are the exceptions, so that `stripe_key` needs no entry.
 _HARMLESS: Final = re.compile(

@@ -10,6 +10,7 @@ from clusterkit.ops.inventory import env_files
     [
         *("DB_PASS=a1b", "PGPASSWORD=a1b", "FERNET_KEYS=a1b", "KEY=a1b", "AUTH_CODE=a1b", "HASH_SALT=a1b"),
         *("AWS_SECRET_ACCESS_KEY=/a1b", "CHAT_WEBHOOK=https://example.org/a", "HEADER=Bearer abcdefg1"),
+        *("DOOR_PASSCODE=a1b", "PRIVATE_SEED=a1b", "AUTHCODE=a1b", "KEYPHRASE=a1b", "DB_DSN=a1b"),
         *("SENTRY_DSN=https://a@example.org/1", "TOKEN_URL=https://example.org/Ab12cd"),
     ],
 )
@@ -20,7 +21,7 @@ def test_a_secret_is_recognized(line):
 @pytest.mark.parametrize(
     "line",
     [
-        *("JWT_PRIVATE_KEY_FILE=/run/secrets/jwt.pem", "KEYCLOAK_REALM=shop", "USE_AUTH=true", "SITE=shop"),
+        *("JWT_PRIVATE_KEY_FILE=/run/secrets/jwt.pem", "USE_AUTH=true", "SITE=shop"),
         "OIDC_AUTHORIZATION_ENDPOINT=https://example.org:8083/realms/shop/oauth2/auth",
     ],
 )

@@ -78,6 +78,11 @@ def test_masks_a_value_by_its_key(key: str, value: Any, has_body: bool) -> None:
     assert not {"7", "3"} & set(shown)
 
 
+@pytest.mark.parametrize("key", ["API Key", "private key", "ACCESSKEYID", "APIKEYLIVE"])
+def test_masks_a_compound_name_with_a_space_or_within_a_word(key: str) -> None:
+    assert masker.arguments(*message(**{key: SECRET}))[1] == f"{{'{key}': '***'}}"
+
+
 def test_masks_a_positional_argument_by_its_parameter() -> None:
     headers, body = message("ann", "123", "last")
     headers[parameters.HEADER] = "task(user, /, password, more=..., *, token=...)"
