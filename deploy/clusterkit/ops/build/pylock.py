@@ -47,7 +47,7 @@ def export(path: Path, target: Target, extras: Sequence[str], groups: Sequence[s
     ]
     # The file does not say that only this index has a package. As for the other tools, its hashes decide.
     indexes = dict.fromkeys(package.index for package in packages if package.index)
-    options = [f"--extra-index-url {index}" for index in indexes if "//pypi.org/" not in index]
+    options = [f"--extra-index-url {index}" for index in indexes]
     return "\n".join([*options, *(_requirement(package, path.parent) for package in packages), ""])
 
 
