@@ -165,6 +165,8 @@ def test_a_burst_of_failures_is_copied_together_or_else_one_by_one(
     worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     keeper, collect, arrived = worker.keeper, worker.keeper._collect, threading.Event()
+    # Otherwise one frame may acknowledge all three, depending on what earlier tests left in the queue.
+    monkeypatch.setattr(worker.consumer, "acks", None)
     worker.fail()
     monkeypatch.setattr(failed_tasks, "_BURST_GAP", WAIT_TIMEOUT)
     monkeypatch.setattr(keeper, "_collect", lambda: arrived.wait(WAIT_TIMEOUT) and collect())
