@@ -49,9 +49,8 @@ def revoked(broker: ServerUrl) -> set[str] | None:
     with (
         contextlib.suppress(OSError, KombuError, RedisError, AMQPError),
         Celery(set_as_current=False, config_source=broker.celery_settings()) as app,
-        app.connection_for_write(
-            broker.kombu_url
-        ) as connection,  # $CELERY_BROKER_URL would override a setting
+        # The URL is an argument, because $CELERY_BROKER_URL would override the setting.
+        app.connection_for_write(broker.kombu_url) as connection,
     ):
         connection.ensure_connection(max_retries=0)
         replies = app.control.inspect(timeout=_REPLY_TIMEOUT, connection=connection).revoked()
