@@ -36,7 +36,7 @@ only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$
 yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
-test: .venv/.ready-dev ## Run the quick tests: units, delivery, and one local cluster [TESTS=].
+test: .venv/.ready-dev ## Run the quick tests: the units, and one local cluster [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
 test-component: .venv/.ready-dev ## Test each part with the programs that it drives; installs system packages [TESTS=].

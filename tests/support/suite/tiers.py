@@ -81,7 +81,9 @@ def tier_of(item: pytest.Item) -> str:
         return "test-long"
     if folder in _LONG_BY_DEFAULT and not item.get_closest_marker("gate"):
         return "test-long"
-    return "test-component" if item.get_closest_marker("component") else _FOLDERS[folder]
+    # A unit test that needs the shared RabbitMQ tests a component, and would slow down every commit's run.
+    needs_broker = folder == "unit" and "live" in getattr(item, "fixturenames", ())
+    return "test-component" if needs_broker or item.get_closest_marker("component") else _FOLDERS[folder]
 
 
 def select(items: list[pytest.Item], target: str) -> list[pytest.Item]:
