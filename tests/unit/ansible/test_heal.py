@@ -277,6 +277,7 @@ def evaluate_on(broker: SharedBroker, heal: ModuleType, expression: str) -> str:
     return heal.evaluate(f"{broker.model.home}/bin/rabbitmqctl", name, expression)
 
 
+@pytest.mark.component
 def test_a_real_broker_reports_that_it_serves_and_lists_only_the_clients_listener(heal: ModuleType) -> None:
     broker = SharedBroker()
     name = broker.api.request("GET", "overview")["node"]
@@ -288,6 +289,7 @@ def test_a_real_broker_reports_that_it_serves_and_lists_only_the_clients_listene
     assert report.phase in {Phase.SERVING, Phase.UNKNOWN}  # a query has 3 s, which a busy machine can miss
 
 
+@pytest.mark.component
 def test_detection_of_khepri_agrees_with_a_real_broker(heal: ModuleType) -> None:
     api = SharedBroker().api
     flags = {flag["name"]: flag["state"] for flag in api.request("GET", "feature-flags")}
