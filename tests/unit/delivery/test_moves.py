@@ -106,7 +106,8 @@ def commands(faults: Faults) -> Commands:
 
 
 @pytest.fixture
-def mover(request: pytest.FixtureRequest, way: str) -> Any:
+def mover(request: pytest.FixtureRequest, way: str, live: LiveCluster) -> Any:
+    """Every mover needs `live`. It is named here, because a test's tier follows from its fixtures."""
     return request.getfixturevalue(WAYS[way].mover)
 
 

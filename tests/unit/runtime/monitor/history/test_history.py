@@ -312,6 +312,7 @@ def test_the_size_limit_deletes_successes_first(path: Path) -> None:
     assert newer == round((THEN + 1_202.9 - coverage.pruned) * 10)
 
 
+@pytest.mark.component
 def test_failures_do_not_crowd_out_the_latest_successes(path: Path) -> None:
     history = traffic(path, range(12_000), failing=25)
     failures = history.search(Filter(state="FAILURE"), limit=-1)
@@ -321,6 +322,7 @@ def test_failures_do_not_crowd_out_the_latest_successes(path: Path) -> None:
     assert len(failures) == sum(n % 100 < 25 for n in range(first, 12_000))
 
 
+@pytest.mark.component
 def test_deleting_successes_does_not_read_the_failures_that_stay(path: Path) -> None:
     def instructions(failures: int) -> int:
         """Return the hundreds of SQLite's instructions for one step of pruning, after the first."""
