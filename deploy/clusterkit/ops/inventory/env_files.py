@@ -25,6 +25,10 @@ _SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\
 _PATH: Final = re.compile(r"\w+_(FILE|PATH|DIR)=[~.]{0,2}/[\w./-]*", re.IGNORECASE)
 #: A URL without a login or a query, and with only plain words in its path.
 _PUBLIC_URL: Final = re.compile(r"https?://[\w.-]+(:\d+)?(/([a-z._-]{1,20}\d?)?)*")
+#: The name of such a URL. Under a name like `ALERT_TOKEN`, a plain word in the path is the secret.
+_ADDRESS: Final = re.compile(
+    r"(?!.*(SECRET|HOOK))\w*(URLS?|URIS?|ENDPOINT|ISSUER|SERVER|HOST)", re.IGNORECASE
+)
 #: Values that reveal nothing.
 SWITCH: Final = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
 #: Text with matching braces, up to eight levels deep.
@@ -147,7 +151,7 @@ def looks_secret(name: str, value: str) -> bool:
     """Return whether a variable that nobody has classified may be a secret, by its name or its form."""
     if SWITCH.fullmatch(value) or _PATH.fullmatch(f"{name}={value}"):
         return False
-    if _PUBLIC_URL.fullmatch(value) and not re.search("SECRET|HOOK", name, re.IGNORECASE):
+    if _PUBLIC_URL.fullmatch(value) and _ADDRESS.fullmatch(name):
         return False
     # `init` commits a variable that it takes for public, so a name also counts within a word, as in AUTHCODE.
     return bool(_SECRET_NAME.search(name) or _SECRET_VALUE.search(value) or masker.masked(value) != value)

@@ -12,6 +12,7 @@ from clusterkit.ops.inventory import env_files
         *("AWS_SECRET_ACCESS_KEY=/a1b", "CHAT_WEBHOOK=https://example.org/a", "HEADER=Bearer abcdefg1"),
         *("DOOR_PASSCODE=a1b", "PRIVATE_SEED=a1b", "AUTHCODE=a1b", "KEYPHRASE=a1b", "DB_DSN=a1b"),
         *("SENTRY_DSN=https://a@example.org/1", "TOKEN_URL=https://example.org/Ab12cd"),
+        *("ALERT_TOKEN=https://example.org/abcdefgh", "SHARE_KEY=https://example.org/s/abcdefgh"),
     ],
 )
 def test_a_secret_is_recognized(line):
@@ -22,6 +23,7 @@ def test_a_secret_is_recognized(line):
     "line",
     [
         *("JWT_PRIVATE_KEY_FILE=/run/secrets/jwt.pem", "USE_AUTH=true", "SITE=shop"),
+        "HOMEPAGE=https://example.org/shop",
         "OIDC_AUTHORIZATION_ENDPOINT=https://example.org:8083/realms/shop/oauth2/auth",
     ],
 )
