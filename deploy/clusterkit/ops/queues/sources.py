@@ -11,6 +11,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -25,7 +26,7 @@ from kombu.utils import json
 
 from clusterkit.ops.queues.server_url import TIMEOUT, ServerUrl
 from clusterkit.ops.queues.transport import Message, Publisher
-from clusterkit.runtime.contract import custom_properties, priority_order
+from clusterkit.runtime.contract import custom_properties, header_times, priority_order
 from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.core.config.celery_settings import SOCKET_SETTINGS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
@@ -299,7 +300,9 @@ def _from_redis(raw: bytes | str | None) -> Message | None:
         body = base64.b64decode(body) if given.pop("body_encoding", None) == "base64" else body.encode()
         for name in ("delivery_info", "delivery_tag"):
             given.pop(name, None)
-        headers, properties = custom_properties.pack(_for_amqp(envelope.get("headers") or {}), given)
+        headers, properties = custom_properties.pack(
+            header_times.pack(_for_amqp(envelope.get("headers") or {})), given
+        )
         properties = {
             name: _for_amqp(properties[name]) for name, _ in amqp.Message.PROPERTIES if name in properties
         }
@@ -323,6 +326,8 @@ def _for_amqp(value: Any) -> Any:
     if isinstance(value, list):
         return [_for_amqp(item) for item in value]
     if value is None or isinstance(value, (str, bytes, int, float)):
+        return value
+    if isinstance(value, datetime) and value.year > 1970:  # noqa: PLR2004 - AMQP has no earlier timestamps
         return value
     return value.isoformat() if hasattr(value, "isoformat") else str(value)
 

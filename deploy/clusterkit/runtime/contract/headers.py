@@ -1,4 +1,4 @@
-"""The headers that clusterkit adds to a task's message. Three more are the `HEADER` of their modules."""
+"""The headers that clusterkit adds to a task's message. Four more are the `HEADER` of their modules."""
 
 from __future__ import annotations
 

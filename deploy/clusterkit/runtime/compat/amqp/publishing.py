@@ -12,7 +12,7 @@ import kombu.pools
 from kombu.utils.functional import ChannelPromise
 
 from clusterkit.runtime.compat.amqp import confirms
-from clusterkit.runtime.contract import custom_properties
+from clusterkit.runtime.contract import custom_properties, header_times
 from clusterkit.runtime.contract.headers import ENTRY
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class BaseProducer(kombu.Producer):
         # The arguments are the body, priority, content type, content encoding, headers, properties, ...
         if "correlation_id" not in args[5]:  # not a task
             return self.send(*args)
-        return self.send(*args[:4], *custom_properties.pack(*args[4:6]), *args[6:])
+        return self.send(*args[:4], *custom_properties.pack(header_times.pack(args[4]), args[5]), *args[6:])
 
     def send(self, *args: Any) -> Any:
         """Send a serialized message. Takes the positional arguments of kombu's ``Producer._publish``."""

@@ -28,6 +28,7 @@ from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.serialization import decode_properties_basic, loads
 
+from clusterkit.runtime.contract import header_times
 from clusterkit.runtime.contract.headers import UNREADABLE
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ def _table(buffer: bytes, at: int) -> tuple[dict[str, Any], int]:
             at += len(_NO_STAMPS)
         else:
             table[name], at = serialization._read_item(buffer, at)
-    return table, at
+    return header_times.restore(table) if header_times.HEADER in table else table, at
 
 
 def _unreadable(buffer: Any, error: Exception) -> tuple[dict[str, Any], int]:

@@ -45,7 +45,7 @@ from celery.app.task import Context
 from kombu import serialization
 
 from clusterkit.runtime.compat.app.call_path import can_change_arguments
-from clusterkit.runtime.contract import custom_properties, parameters, workflow, x_death
+from clusterkit.runtime.contract import custom_properties, header_times, parameters, workflow, x_death
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.workflow import ERRBACKS
 
@@ -95,13 +95,16 @@ class TaskContext(NamedTuple):
         if not request.get(FIELD):
             return cls(str(request.get("task")), None)
         (table,), _ = amqp_serialization.loads("F", base64.b64decode(request[FIELD]), 0)
-        return cls(table["task"], table["headers"])
+        headers = header_times.restore(table["headers"])
+        headers.pop(header_times.HEADER, None)
+        return cls(table["task"], headers)
 
     def encoded(self) -> dict[str, str]:
         """Return the fields for `decode`. An AMQP table keeps the type of every header."""
         if self.headers is None:
             return {}
-        return {FIELD: base64.b64encode(amqp_serialization.dumps("F", [self._asdict()])).decode()}
+        table = {"task": self.task, "headers": header_times.pack(self.headers)}
+        return {FIELD: base64.b64encode(amqp_serialization.dumps("F", [table])).decode()}
 
     @property
     def is_empty(self) -> bool:
