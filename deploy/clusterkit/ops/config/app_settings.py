@@ -11,6 +11,7 @@ lazy from collections.abc import Callable
 from clusterkit.ops.config import app_report, routes
 from clusterkit.ops.inventory.model.app_settings import CHOICES, AppSettings
 from clusterkit.ops.state.records.releases import Record
+from clusterkit.runtime.release.checks.rules.delivery import has_priorities
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.runtime.contract.manifest import Manifest
 
@@ -20,7 +21,8 @@ _REMEMBERED: Final = 5
 
 def adopted(cluster: Cluster, manifest: Manifest) -> Cluster:
     """Return ``cluster`` with the settings of the app that ``manifest`` describes as its defaults."""
-    own = AppSettings.model_validate(manifest.get("defaults", {}) | _choices(cluster, manifest))
+    priorities = {"has_priorities": has_priorities(cluster, manifest)}
+    own = AppSettings.model_validate(manifest.get("defaults", {}) | _choices(cluster, manifest) | priorities)
     if own == AppSettings() and not cluster.app_settings:
         return cluster
     return cluster.with_app_settings(

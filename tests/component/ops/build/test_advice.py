@@ -318,7 +318,13 @@ CASES = [
             'app.conf.task_annotations = {"*": {"soft_time_limit": 9}}',
         )
     ),
-    Case("priorities_and_prefetch", "prefetch_multiplier", task("priority=3"), nodes(), "worker_nodes"),
+    Case(
+        "priorities_and_prefetch",
+        "prefetch_multiplier",
+        task("priority=3"),
+        nodes(prefetch_multiplier=60),
+        "worker_nodes",
+    ),
     Case("priority_order", "priority_order", task("priority=3"), run=deployed_before),
     Case(
         "priority_order",

@@ -258,8 +258,8 @@ def test_the_exit_code_follows_the_severity(
     assert all(finding["id"] in text.stdout for finding in json.loads(as_json.stdout)["findings"])
 
 
-@pytest.mark.parametrize(("multiplier", "expected"), [(1, ["node default"]), (4, [])])
-def test_warns_that_an_adaptive_prefetch_defeats_priorities(
+@pytest.mark.parametrize(("multiplier", "expected"), [(60, ["node default"]), (4, []), (1, [])])
+def test_warns_that_a_large_prefetch_defeats_priorities(
     inventory: Inventory, multiplier: int, expected: list[str]
 ) -> None:
     cluster = inventory.load()

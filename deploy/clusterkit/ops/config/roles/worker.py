@@ -141,6 +141,8 @@ def _variables(cluster: Cluster, node: WorkerNode) -> dict[str, str]:
         variables[profiles.NO_EVENTS_VARIABLE] = "1"
     if any(cluster.queues[queue].delivery_limit < profiles.MIN_DELIVERY_LIMIT for queue in node.queues):
         variables[profiles.FIXED_VARIABLE] = "1"
+    if node.pool == "prefork" and cluster.app_settings and cluster.app_settings[-1].has_priorities:
+        variables[profiles.MAX_PREFETCH_VARIABLE] = str(profiles.PRIORITY_PREFETCH)
     if not cluster.stock:  # stock Celery sends no keep-alives
         variables[watchdog.VARIABLE] = str(node.hang_timeout)
         if node.hang_timeout:

@@ -32,6 +32,7 @@ class AppSettings(Model):
     result_backend: Literal["app"] | None = None
     beat_scheduler: Literal["app"] | None = None
     priority_order: Literal["redis"] | None = None
+    has_priorities: bool = False
     batched: dict[str, NonNegativeInt] = Field(default={})
     """Queue ("" for the default) -> the messages that its celery-batches tasks collect before they run."""
 

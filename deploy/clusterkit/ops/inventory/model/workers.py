@@ -194,7 +194,8 @@ class WorkerNode(Model):
     prefetch_multiplier: Annotated[int, _RESTORED] = Field(default=1, ge=1)
     """Number of messages to prefetch per slot, including that of the running task. Default: 1, or 60 if the
     node's queues have the `throughput` profile. If the value is 1, a prefork node raises its prefetch
-    automatically while tasks are short, except with the `long-tasks` profile."""
+    automatically while tasks are short, except with the `long-tasks` profile. If the app uses priorities, it
+    stops at 4."""
 
     max_wait: Annotated[float | None, _PREFORK_LIMIT] = Field(default=None, ge=0.02, le=1)
     """Maximum time, in seconds (0.02 to 1), that a prefetched task waits behind a long task before it is

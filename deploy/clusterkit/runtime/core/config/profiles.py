@@ -15,6 +15,10 @@ if TYPE_CHECKING:
 PROFILE_VARIABLE: Final = "CLUSTERKIT_PROFILE"
 #: Set if the node must prefetch exactly `prefetch_multiplier` messages per slot.
 FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
+#: The highest multiplier to which the node may raise its prefetch.
+MAX_PREFETCH_VARIABLE: Final = "CLUSTERKIT_PREFETCH_MAX"
+#: That limit for an app that uses priorities, which order no prefetched tasks. It is Celery's default.
+PRIORITY_PREFETCH: Final = 4
 #: Set for a worker node with `task_events: false`.
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
 #: The number of GPUs that the processes of a prefork node share.

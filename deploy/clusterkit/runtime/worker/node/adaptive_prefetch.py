@@ -12,6 +12,7 @@ The count covers that *settling time* too, or a slow disk would leave the proces
 from __future__ import annotations
 
 import math
+import os
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -92,6 +93,7 @@ class AdaptivePrefetch:
     def __init__(self, consumer: Querying) -> None:
         self._consumer = consumer
         self._max_wait = profiles.max_wait()
+        self._highest = int(os.environ.get(profiles.MAX_PREFETCH_VARIABLE, _MULTIPLIERS[0]))
         self.sample = Sample(self._adapt, full_at=_MIN_SAMPLE * consumer.controller.concurrency)
         self._waiting_before = 0
         self._was_idle = False
@@ -153,7 +155,7 @@ class AdaptivePrefetch:
         best = next((each for each in _MULTIPLIERS if each * mean_seconds <= seconds), 1)
         if best == _MULTIPLIERS[-2] and self._settling() < _MIN_GAIN * mean_seconds:
             best = 1
-        best = min(best, resize.MAX_PREFETCH // self._consumer.controller.concurrency)
+        best = min(best, self._highest, resize.MAX_PREFETCH // self._consumer.controller.concurrency)
         self._smaller = None
         if best > current:
             self._set_multiplier(best)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from clusterkit.ops.config import app_settings
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import QueueSettings, Sizes
 from clusterkit.runtime.contract.node_name import pool_of
@@ -101,6 +102,21 @@ def test_low_delivery_limit_fixes_the_prefetch() -> None:
     assert profiles.FIXED_VARIABLE not in service_of()["environment"]
     limited = service_of(cluster=CLUSTER.model_copy(update={"queues": queues}))
     assert limited["environment"][profiles.FIXED_VARIABLE] == "1"
+
+
+@pytest.mark.parametrize(
+    ("manifest", "limit"),
+    [
+        ({}, None),
+        ({"urgent": ["mail"]}, "4"),
+        ({"source": {"calls": {"priority": ["shop/views.py:7"]}}}, "4"),
+        ({"settings": {"task_default_priority": "5"}}, "4"),
+    ],
+)
+def test_an_app_with_priorities_limits_the_automatic_prefetch(manifest, limit, monkeypatch):
+    monkeypatch.setattr(app_settings, "_choices", lambda *_: {})
+    service = service_of(cluster=app_settings.adopted(CLUSTER, manifest))
+    assert service["environment"].get("CLUSTERKIT_PREFETCH_MAX") == limit
 
 
 def test_nodes_that_send_no_keep_alives_have_no_watchdog() -> None:

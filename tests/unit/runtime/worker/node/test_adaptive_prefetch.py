@@ -81,6 +81,12 @@ def test_shorter_tasks_raise_the_prefetch(milliseconds: float, multiplier: int) 
     assert Node().second(50, milliseconds / 1_000) == multiplier
 
 
+@pytest.mark.parametrize(("milliseconds", "multiplier"), [(0.05, 4), (40, 1)])
+def test_the_prefetch_stays_within_its_limit(milliseconds, multiplier, monkeypatch):
+    monkeypatch.setenv(profiles.MAX_PREFETCH_VARIABLE, "4")
+    assert Node().second(50, milliseconds / 1_000) == multiplier
+
+
 @pytest.mark.parametrize(("max_wait", "multiplier"), [("0.02", 1), ("0.2", 16), ("1", 60)])
 def test_a_higher_max_wait_raises_the_prefetch(
     max_wait: str, multiplier: int, monkeypatch: pytest.MonkeyPatch

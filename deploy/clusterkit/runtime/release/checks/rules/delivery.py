@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.priority_order import LAST, STEPS, for_rabbitmq, number
 from clusterkit.runtime.core.config import capabilities
+from clusterkit.runtime.core.config.profiles import PRIORITY_PREFETCH
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Fix, Harm, rule
 
@@ -53,6 +54,11 @@ def _priority_uses(manifest: Manifest) -> list[str]:
     names = [name for name in ("task_default_priority", "priority_steps") if settings.get(name)]
     calls = manifest.get("source", {}).get("calls", {}).get("priority", [])
     return [f"{name} = {settings[name]}" for name in names] or [*manifest.get("urgent", ()), *calls]
+
+
+def has_priorities(cluster: Cluster, manifest: Manifest) -> bool:
+    """Return whether the inventory, the app's settings or its code show that it uses priorities."""
+    return bool(cluster.priority_order == "redis" or _priority_uses(manifest))
 
 
 def _without(manifest: Manifest, option: str) -> list[str]:
@@ -131,6 +137,21 @@ def priority_order_unsupported(cluster: Cluster, manifest: Manifest) -> Iterator
     """On an untested Celery version, Celery's own producer and worker run, and they convert no priority."""
     if cluster.priority_order == "redis" and (degraded := manifest.get("degraded")):
         yield f"Celery {degraded.get('celery')}"
+
+
+@rule(
+    "warning",
+    "these nodes prefetch many tasks, which no priority overtakes",
+    fix=f"set their `prefetch_multiplier: {PRIORITY_PREFETCH}`; short tasks then run more slowly",
+)
+def priorities_and_prefetch(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Only the broker orders tasks by priority, and a node runs those that it has prefetched as they came.
+
+    If the app uses priorities, a node with the default prefetch raises its multiplier to at most 4.
+    """
+    if has_priorities(cluster, manifest):
+        nodes = cluster.worker_nodes
+        yield from (f"node {node.name}" for node in nodes if node.prefetch_multiplier > PRIORITY_PREFETCH)
 
 
 @rule(

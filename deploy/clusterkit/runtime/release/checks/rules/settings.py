@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime.core.config.app_choices import GUIDE, schedulers
 from clusterkit.runtime.core.config.celery_settings import MAPPED, OF_BACKEND, OVERRIDES, REPLACED
-from clusterkit.runtime.core.config.profiles import PROFILES, Name
 from clusterkit.runtime.release.checks import review
 from clusterkit.runtime.release.checks.findings import Harm, rule
 
@@ -223,21 +222,3 @@ def _mapped(cluster: Cluster, own: dict[str, Any], name: str, value: str) -> tup
     return (
         (", ".join(f"{getattr(node, key)} on node {node.name}" for node in nodes), reason) if nodes else None
     )
-
-
-@rule(
-    "warning",
-    "during a burst of short tasks, these nodes prefetch hundreds of tasks, which no priority overtakes",
-    fix="set their `prefetch_multiplier: 4`; short tasks then run more slowly",
-)
-def priorities_and_prefetch(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """Only the broker orders tasks by priority, and a node runs those that it has prefetched as they came.
-
-    A prefork node with `prefetch_multiplier: 1` raises it to as much as 240 while tasks are short. If it is
-    its queue's only consumer, it keeps that value until it is idle for a second or two.
-    """
-    if not cluster.stock and (cluster.priority_order == "redis" or manifest.get("urgent")):
-        for node in cluster.worker_nodes:
-            profile: Name = cluster.profile_of(node) if hasattr(cluster, "profile_of") else "default"
-            if node.pool == "prefork" and node.prefetch_multiplier == 1 and PROFILES[profile].batch > 1:
-                yield f"node {node.name}"
