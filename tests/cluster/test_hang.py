@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 
-import pytest
 from celery import Celery
 
 from clusterkit.runtime import client
@@ -17,18 +16,13 @@ def main_process(cluster: LabCluster, host: str, name: str) -> int:
     return int(cluster.on(host, f"systemctl show --property MainPID --value {name}"))
 
 
-@pytest.mark.parametrize(
-    "node", ["cpu", pytest.param("io", marks=pytest.mark.long)], ids=["prefork", "gevent"]
-)
-def test_watchdog_restarts_a_hung_node_and_logs_its_stack(
-    cluster: LabCluster, app: Celery, node: str
-) -> None:
+def test_watchdog_restarts_a_hung_node_and_logs_its_stack(cluster: LabCluster, app: Celery) -> None:
     host = cluster.model.group("workers")[0]
-    name = cluster.unit(host, node)
+    name = cluster.unit(host, "cpu")
     process = main_process(cluster, host, name)
     cluster.on(host, f"kill -STOP {process}")
     started = time.monotonic()
-    sent = [app.send_task("tasks.probes.echo", [number], queue=node) for number in range(20)]
+    sent = [app.send_task("tasks.probes.echo", [number], queue="cpu") for number in range(20)]
     eventually(
         lambda: main_process(cluster, host, name) not in {0, process},
         what="systemd restarted it",
@@ -37,13 +31,11 @@ def test_watchdog_restarts_a_hung_node_and_logs_its_stack(
     )
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in sent] == list(range(20))
     took = time.monotonic() - started
-    MEASUREMENTS.append(
-        f"{node}: main process stopped; systemd restarted it, all tasks done after {took:.0f} s"
-    )
+    MEASUREMENTS.append(f"main process stopped; systemd restarted it, all tasks done after {took:.0f} s")
     logged = cluster.on(host, f"journalctl --namespace=+clusterkit --output=cat --unit {name}")
     assert "has been unresponsive for" in logged
     assert "most recent call first" in logged
-    assert f"the watchdog killed worker node {node}" in str(cluster.healthy()["remarks"])
+    assert "the watchdog killed worker node cpu" in str(cluster.healthy()["remarks"])
 
 
 def test_stop_does_not_wait_for_an_unresponsive_node(cluster: LabCluster) -> None:

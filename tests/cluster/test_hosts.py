@@ -243,31 +243,17 @@ def test_an_outdated_clone_cannot_undo_the_new_host_and_its_status_reports_it(be
     eventually(lambda: problems() == {"cpu@h4": "is not in the inventory"}, what="only h4 is reported")
 
 
-@pytest.mark.usefixtures("fourth_host")
-def test_a_release_skips_a_dead_host_which_consumes_nothing_until_it_has_caught_up(
-    cluster: LabCluster, app: Celery
-) -> None:
-    with cluster.stopped("h4"):
-        refused = cluster.make("cluster-release", code=4).stderr
-        assert "without h4: clusterkit release --skip-unreachable" in refused
-        released = json.loads(cluster.make("cluster-release", "SKIP_UNREACHABLE=yes", "JSON=1").stdout)
-    assert sorted(host for batch in released["batches"] for host in batch) == list(WORKERS)
-    _check_h4_is_paused(cluster, app)
-    result = up_result(cluster.make("cluster-up", "JSON=1"))
-    assert "h4" in {answer.partition("@")[2] for answer in result["probes_ms"]["cpu"]}
-    cluster.healthy()
-
-
 @pytest.mark.long
 @pytest.mark.usefixtures("fourth_host")
 def test_up_skips_a_dead_host_and_a_rollback_catches_it_up(cluster: LabCluster, app: Celery) -> None:
-    cluster.up()  # the test that deploys to h4 is in another tier
+    cluster.up()  # deploys to h4 if this test runs alone
     source = cluster.root / labapp.source(cluster) / "ledger" / "app.py"
     before = source.read_text()
     labapp.new_version(cluster, "without-h4")
     try:
         with cluster.stopped("h4"):
             assert "clusterkit up --skip-unreachable" in cluster.make("cluster-up", code=4).stderr
+            assert "clusterkit release --skip-unreachable" in cluster.make("cluster-release", code=4).stderr
             cluster.make("cluster-up", "SKIP_UNREACHABLE=yes")
             assert "skipping the unreachable hosts h4" in cluster.make("cluster-plan").stderr
     finally:

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -121,18 +120,9 @@ def test_a_second_host_is_not_stopped(cluster: LabCluster) -> None:
     cluster.healthy()
 
 
-@pytest.fixture
-def settings(cluster: LabCluster) -> Iterator[dict[str, Any]]:
-    """Return the lab's settings, and deploy the original ones after the test."""
-    original = cluster.variables.read_text()
-    yield yaml.safe_load(original)
-    cluster.variables.write_text(original)
-    cluster.up()
-
-
-def test_settings_are_tried_and_then_applied_without_a_failed_send(
-    cluster: LabCluster, settings: dict[str, Any]
-) -> None:
+@pytest.mark.last  # restoring the settings would restart every server again
+def test_settings_are_tried_and_then_applied_without_a_failed_send(cluster: LabCluster) -> None:
+    settings = yaml.safe_load(cluster.variables.read_text())
     home = cluster.model.home
     state = f"cat {home}/rabbitmq/rabbitmq.conf {home}/valkey/settings.conf"
     state += "; systemctl show --property MainPID clusterkit-rabbitmq clusterkit-valkey"

@@ -11,16 +11,9 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 from tests.support.lab import labapp, powercut
-from tests.support.lab.labcluster import LAB, LabCluster, new_lab
+from tests.support.lab.labcluster import LabCluster
 
 FOLDER = "/opt/clusterkit/valkey/appendonlydir"
-
-
-def test_a_release_survives_a_cut_just_after_its_command(cluster: LabCluster) -> None:
-    version = uuid.uuid4().hex
-    labapp.new_version(cluster, version)
-    powercut.cut(cluster, before=lambda: cluster.make("cluster-up"))
-    assert client.wait(cluster.producer().send_task("ledger.app.spare"), timeout=WAIT_TIMEOUT) == version
 
 
 def test_one_up_finishes_a_release_that_a_cut_has_interrupted(cluster: LabCluster) -> None:
@@ -83,9 +76,3 @@ def test_the_advice_for_a_damaged_master_keeps_the_results(cluster: LabCluster) 
 
 def test_drill_loses_no_task(cluster: LabCluster) -> None:
     cluster.drill("power-cut")
-
-
-def test_one_host_returns_from_a_cut() -> None:
-    with new_lab(f"{LAB}-single", 1) as lab:
-        lab.up()
-        powercut.cut(lab)

@@ -56,9 +56,9 @@ def problems(lab: LabCluster, when: str, code: int) -> list[str]:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("group", ["results", "workers", "monitors"])
+@pytest.mark.parametrize("group", ["results", "monitors"])
 def test_cluster_survives_the_loss_of_any_one_host(lab: LabCluster, group: Group) -> None:
-    """The store's master is also a broker, and the first worker host is also a scheduler."""
+    """The store's master is also a broker. `test_scenario.py` loses a worker host with a scheduler."""
     lab.healthy()
     app, model = lab.producer(), lab.model
     host = session.store_master(model) if group == "results" else model.group(group)[0]

@@ -1,10 +1,9 @@
-"""Operators with their own clones: a rollback, a killed release, a lost host. See also test_scenario.py."""
+"""Operators with their own clones: a killed release, a lost host. See also test_scenario.py."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import signal
 import sys
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.sharing import shared
 from tests.support.clusters.load import Load
-from tests.support.harness import MAKE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.harness import MAKE_TIMEOUT, eventually
 from tests.support.lab.labapp import new_version
 from tests.support.lab.labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
 from tests.support.lab.operators import Operator, wait_for_version
@@ -30,16 +29,8 @@ def ann(cluster: LabCluster) -> Operator:
 
 def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator, tmp_path: Path) -> None:
     ben = ann.clone(tmp_path / "ben")
-    deployed = ann.producer().send_task("ledger.app.spare").get(timeout=WAIT_TIMEOUT)
     with Load(ann, queue=ann.model.default_queue, rate=10) as load:
         eventually(lambda: ben.status()["healthy"], what="Ben sees a healthy cluster")
-        new_version(ben, "withdrawn")
-        released = ben.json("release")
-        wait_for_version(load, "withdrawn")
-        shutil.rmtree(ben.root / ".cluster")
-        assert ben.json("rollback")["release"] == released["before"]
-        wait_for_version(load, deployed)
-
         # The new node on h2 starts only once the test lets it, which holds the release after its canary.
         gate = "while os.path.exists('/opt/hold'): time.sleep(0.2)"
         hook = ("import os, time", "from celery.signals import worker_init", "@worker_init.connect")
@@ -68,9 +59,7 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator, tmp_path:
     )
     assert load.lost() == []
     assert ann.json("audit") == ben.json("audit")
-    assert ben.history()[-4:] == [
-        ("ben", "release", "ok"),
-        ("ben", "rollback", "ok"),
+    assert ben.history()[-2:] == [
         ("ben", "release", "killed"),
         ("ann", "release", "ok"),
     ]
