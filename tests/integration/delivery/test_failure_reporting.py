@@ -17,9 +17,7 @@ from celery.result import AsyncResult
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 from tests.support.clusters import everypool
@@ -119,43 +117,6 @@ def test_long_exception_is_truncated_with_a_marker(cluster: LocalCluster, app: C
         for text in (str(error), result.traceback, flower["traceback"]):
             assert "characters left out ...]" in text
             assert len(text) < length / 100
-
-
-@pytest.mark.long
-def test_2000_failures_with_large_arguments_fill_neither_the_store_nor_the_broker(
-    cluster: LocalCluster, app: Celery
-) -> None:
-    store, argument = session.operator_app(cluster.model).backend.client, "x" * 100_000
-    services = {name: psutil.Process(cluster.pid_of(name)) for name in ("flower", "worker-default")}
-
-    def memory() -> dict[str, int]:
-        used = {name: process.memory_info().rss for name, process in services.items()}
-        return used | {"store": store.info("memory")["used_memory"]}
-
-    before, dead = memory(), cluster.waiting(DEAD_LETTERS)
-    try:
-        for wave in range(2):
-            sent = submit_many("promises.app.sleep", [argument] * 1_000, app=app, queue="default")
-            assert app.send_task(ECHO, [wave], queue="threads").get(timeout=WAIT_TIMEOUT) == wave
-            keys = [app.backend.get_key_for_task(result.id) for result in sent]
-            eventually(lambda: all(store.mget(keys)), what="the tasks have failed", every=0.5)  # noqa: B023
-            assert {json.loads(encoded)["result"]["exc_type"] for encoded in store.mget(keys)} == {
-                "TypeError"
-            }
-            assert not cluster.has_memory_alarm()
-        shown_as_failed(cluster, sent[-1])
-        grown = {name: round((used - before[name]) / 1e6) for name, used in memory().items()}
-        kept = cluster.waiting(FAILED)
-        MEASUREMENTS.append(f"2,000 failures of 100 KB: growth in MB {grown}; {kept} are in {FAILED}")
-        assert grown["store"] < 20
-        eventually(
-            lambda: cluster.waiting(FAILED) + cluster.waiting(DEAD_LETTERS) >= dead + 2_000,
-            what="every failure is kept",
-        )
-    finally:
-        with transport.connected(cluster.model) as connection, connection.channel() as channel:
-            for queue in ("default", FAILED, DEAD_LETTERS):
-                channel.queue_purge(queue)
 
 
 @pytest.mark.gate

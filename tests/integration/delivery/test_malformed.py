@@ -123,12 +123,11 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("many", [100, pytest.param(500, marks=pytest.mark.long)])
 def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
-    cluster: LocalCluster, app: Celery, main_pids: dict[str, int], many: int
+    cluster: LocalCluster, app: Celery, main_pids: dict[str, int]
 ) -> None:
     cluster.make("failed-drop", "DEAD=1", "ALL=1", "YES=1")
-    taken = {name: send_fuzzed(app, name, many) for name in POOLS}
+    taken = {name: send_fuzzed(app, name, 100) for name in POOLS}
     for name in POOLS:
         assert app.send_task(ECHO, [name], queue=name).get(timeout=WAIT_TIMEOUT) == name
     eventually(

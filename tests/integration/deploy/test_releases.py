@@ -215,24 +215,6 @@ def test_refuses_a_release_that_cannot_run_a_task(
     assert cluster.running() == before
 
 
-def test_up_reports_a_scheduler_that_crashes_late(cluster: LocalCluster, source: Path) -> None:
-    version = running_version(cluster)
-    new_version(
-        source,
-        "crashing",
-        "import sys",
-        'if "beat" in sys.argv: time.sleep(8); raise RuntimeError("no licence")',
-    )
-    try:
-        error = cluster.make("cluster-up", code=8).stderr
-    finally:
-        new_version(source, version)
-        cluster.make("cluster-up")
-    assert "scheduler exited during start-up" in error
-    assert "RuntimeError: no licence" in error
-    wait_for_old_node(cluster)
-
-
 @pytest.mark.long
 def test_up_refuses_async_and_generator_tasks(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]

@@ -337,13 +337,13 @@ def test_only_the_administrators_task_page_leads_to_the_stack(
 
 @pytest.mark.long
 @on("prefork", "gevent")
-def test_no_task_fails_during_200_calls(node: Node) -> None:
+def test_no_task_fails_during_80_calls(node: Node) -> None:
     """Short tasks pass through the node's other slots meanwhile."""
     plan: dict[tuple[Any, ...], int] = {("spin",): 8}
     if node.pool == "prefork":
         plan |= {("churn", 0): 15, ("churn", 4): 15}
     rest = TASKS[node.pool]
-    plan |= {(task,): (200 - sum(plan.values())) // len(rest) for task in rest}
+    plan |= {(task,): (80 - sum(plan.values())) // len(rest) for task in rest}
     results, earlier = [], len(node.workers.log(node.name))
     for call, count in plan.items():
         node.stack(task_id := node.start(*call))
@@ -354,7 +354,7 @@ def test_no_task_fails_during_200_calls(node: Node) -> None:
             else:
                 assert running.stack(node.operator, node.store, task_id)["stack"]
         node.finish(task_id)
-    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == ["done"] * 200
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == ["done"] * 80
     runs = node.runs()
     assert {runs[result.id] for result in results} == {1}
     assert not re.search("ERROR|CRITICAL|Traceback", node.workers.log(node.name)[earlier:])

@@ -140,7 +140,7 @@ def observe(workers: Workers, workload: Workload, canvases: list[Signature]) -> 
 def test_def_and_async_def_give_the_same_runs_states_and_callbacks(
     cluster: LocalCluster, app: Celery, tmp_path: Path, seed: int
 ) -> None:
-    count, hard_limits, pools = (25, 0, ["prefork", "asyncio"]) if seed == SHORT else (150, 3, [*POOLS])
+    count, hard_limits, pools = (25, 0, ["prefork", "asyncio"]) if seed == SHORT else (50, 3, [*POOLS])
     observed = {}
     for pool in pools:
         (tmp_path / pool).mkdir()

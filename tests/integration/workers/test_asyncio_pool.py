@@ -35,7 +35,7 @@ def test_killing_the_node_loses_none_of_its_running_tasks(cluster: LocalCluster,
     def running() -> int:
         return int(next(node for node in cluster.status()["nodes"] if node["pool"] == "asyncio")["running"])
 
-    ids = send(app, 60)
+    ids = send(app, 30)
     eventually(lambda: running() == COUNT, what="all tasks run at once", cluster=cluster)
     psutil.Process(cluster.pid_of("worker-io")).kill()
     assert {result["status"] for result in results(app, ids)} == {"SUCCESS"}

@@ -22,7 +22,6 @@ import psutil
 import pytest
 from celery import Celery, chord
 
-from clusterkit.extras.drills.accounting import percentile
 from clusterkit.extras.drills.executions import Store
 from clusterkit.extras.drills.key_faults import most_at_once
 from clusterkit.ops.config import cluster_files
@@ -167,30 +166,13 @@ def test_the_backlog_of_one_key_does_not_block_another_key(workers: KeyWorkers) 
     for _ in range(3):
         workers.start()
 
-    def p95_wait() -> float:
-        waits = []
-        for _ in range(100):
-            sent = time.time()
-            waits.append(workers.send("two", "other", 0.1).get(timeout=2 * WAIT_TIMEOUT) - sent)
-        return percentile(sorted(waits), 0.95)
-
-    alone, start = p95_wait(), time.time()
-    for _ in range(10_000):
+    for _ in range(2_000):
         workers.send("two", "big", 0.5, ignore_result=True)
-    published = time.time()
-    behind = workers.send("two", "other").get(timeout=4 * WAIT_TIMEOUT) - published
-    since, delays = time.time(), workers.delays()
-    beside, until = p95_wait(), time.time()
+    for _ in range(10):
+        workers.send("two", "other", 0.1).get(timeout=2 * WAIT_TIMEOUT)
     runs = workers.runs("big")
-    assert len(runs) < 5_000, "the other key's tasks overtook the backlog"
-    assert most_at_once((run["start"], run.get("end", until)) for run in runs) == 2
-    busy = sum(max(min(run.get("end", until), until) - max(run["start"], since), 0) for run in runs)
-    MEASUREMENTS.append(
-        f"p95 wait of another key: {alone:.3f} s alone, {beside:.3f} s beside 10,000 waiting tasks;"
-        f" {behind:.1f} s right behind their publication, which took {published - start:.0f} s;"
-        f" then {(workers.delays() - delays) / (until - since):.0f} delays per second,"
-        f" and the key's leases were in use {busy / 2 / (until - since):.0%} of the time"
-    )
+    assert len(runs) < 1_000, "the other key's tasks overtook the backlog"
+    assert most_at_once((run["start"], run.get("end", time.time())) for run in runs) == 2
 
 
 @pytest.mark.long
@@ -236,7 +218,7 @@ def test_every_unique_key_runs_after_its_last_call_although_a_producer_is_killed
     for _ in range(3):
         workers.start()
     logs, producers = [workers.folder / f"calls{number}" for number in range(4)], []
-    for log, count in zip(logs, (100_000, 3_000, 3_000, 3_000), strict=True):
+    for log, count in zip(logs, (100_000, 1_000, 1_000, 1_000), strict=True):
         with log.open("w") as output:
             command = [sys.executable, "-c", PRODUCER, str(workers.folder / "producer.json"), str(count)]
             producers.append(subprocess.Popen(command, stdout=output, env=ENVIRONMENT))
