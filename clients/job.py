@@ -17,7 +17,7 @@ import json
 import sys
 
 from rich.console import Console
-from rich.progress import track
+from rich.progress import Progress, track
 
 from clusterkit.runtime import InterruptedByUserError, TaskFailedError, client, script, submit_many
 
@@ -33,7 +33,16 @@ def main() -> None:
     app = client.connect(cluster=options.cluster)
     queue, items = client.queue_of(app, options.task), range(options.count)
     try:
-        job = submit_many(options.task, items, job=options.name, restart=options.restart, queue=queue)
+        with Progress(console=Console(stderr=True), transient=True) as progress:
+            bar = progress.add_task("sending", total=len(items))
+            job = submit_many(
+                options.task,
+                items,
+                job=options.name,
+                restart=options.restart,
+                queue=queue,
+                on_progress=lambda confirmed, _: progress.update(bar, completed=confirmed),
+            )
         print(f"sent {len(job) - job.resumed:,} of {len(job):,} tasks", file=sys.stderr)
         outcomes = dict(track(job.as_completed(), options.name, console=Console(stderr=True)))
     except KeyboardInterrupt:

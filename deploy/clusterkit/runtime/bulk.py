@@ -160,10 +160,10 @@ class Submission:
         """Keep an outcome that the store does not get. Internal."""
         self._unstored[number] = outcome
 
-    def begin(self, app: Celery, job: job_records.Job, *, restart: bool) -> jobs.Progress:
+    def begin(self, app: Celery, job: job_records.Job, checksums: bytes, *, restart: bool) -> jobs.Progress:
         """Start or resume ``job``, and take the task IDs of its first run. Internal."""
         wanted = replace(job, prefix=self._prefix, has_results=not self._ignored)
-        progress = jobs.begin(app, wanted, self._backend, restart=restart)
+        progress = jobs.begin(app, wanted, self._backend, checksums, restart=restart)
         self._prefix, self._started = progress.job.prefix, progress.job.started
         return progress
 
@@ -327,10 +327,12 @@ def submit_many(  # noqa: PLR0913
         # A generator may change an item after yielding it.
         items = iterable if isinstance(iterable, (list, tuple, range)) else list(map(copy.deepcopy, iterable))
         name = task if isinstance(task, str) else task.name
-        digest = jobs.digest(app, task, options, map(split, items))
+        digest = jobs.digest(app, task, options, map(split, items), checksums := bytearray())
         wanted = job_records.Job(job, name, "", len(items), digest, time.time())
         call = split(items[0]) if items else None
-        counter.progress, maker, first = _begin(app, task, options, wanted, call, submission, restart=restart)
+        counter.progress, maker, first = _begin(
+            app, task, options, wanted, bytes(checksums), call, submission, restart=restart
+        )
         iterable = items
     seconds = app.conf.get("clusterkit_publish_deadline") if timeout is None else timeout
     pipeline = Pipeline(app, counter, window=window, timeout=seconds)
@@ -367,6 +369,7 @@ def _begin(  # noqa: PLR0913, PLR0917
     task: celery.Task | str,
     options: dict[str, Any],
     wanted: job_records.Job,
+    checksums: bytes,
     call: Call | None,
     submission: Submission,
     *,
@@ -380,7 +383,7 @@ def _begin(  # noqa: PLR0913, PLR0917
             first = maker.message(0, submission.id(0), *call)
         message = first or job_context.unsent(app, task, options, call)
         wanted = replace(wanted, context=job_context.of(message, options, call, wanted.started))
-    progress = submission.begin(app, wanted, restart=restart)
+    progress = submission.begin(app, wanted, checksums, restart=restart)
     if first and first.id == submission.id(0):
         return progress, maker, first
     return progress, Maker(app, task, options, progress.job.started), None

@@ -163,9 +163,9 @@ def test_a_refused_item_has_failed_and_the_next_run_sends_it(
     [
         ([1, 2, 3], {"task": FAIL}, f"the task '{ECHO}', not '{FAIL}'"),
         ([1, 2, 3, 4], {}, "3 items, not 4"),
-        ([1, 2], {}, "3 items, not 2"),
-        ([1, 2, 4], {}, "other items"),
-        ([2, 1, 3], {}, "other items"),
+        ([1, 3], {}, "3 items, not 2; the first item that differs has the index 1"),
+        ([1, 2, 4], {}, "other items.* has the index 2"),
+        ([2, 1, 3], {}, "other items.* has the index 0"),
         ([1, 2, 3.0], {}, "other items"),
         ([1, 2, arguments(3, base=2)], {}, "other items"),
         ([1, 2, 3], {"ignore_result": True}, "ignore_result=False"),

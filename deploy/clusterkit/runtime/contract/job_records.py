@@ -111,6 +111,11 @@ def unconfirmed_key(job: Job) -> str:
     return f"{JOBS}unconfirmed:{job.prefix}"
 
 
+def checksums_key(job: Job) -> str:
+    """Return the key of the first items' CRC-32s, which only serve to name an item in a refusal."""
+    return f"{JOBS}checksums:{job.prefix}"
+
+
 def sent_key(job: Job) -> str:
     """Return the key of the Unix time at which a sender last stored its confirms, by the sender's clock."""
     return f"{JOBS}sent:{job.prefix}"

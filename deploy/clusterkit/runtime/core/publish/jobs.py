@@ -14,6 +14,7 @@ import json
 import os
 import pickle
 import time
+import zlib
 from itertools import chain, islice, starmap
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -44,15 +45,24 @@ Call: TypeAlias = "tuple[Sequence[Any], Mapping[str, Any]]"
 _IN_DOUBT: Final = 10 * WINDOW
 #: Seconds between looks at another sender's progress.
 _POLL_INTERVAL: Final = 0.1
+#: The bytes of an item's checksum, and of those that a job stores: a million.
+_CHECKSUM, _CHECKSUMS = 4, 4_000_000
 #: The types that JSON keeps, besides `list` and `dict`.
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
-def digest(app: Celery, task: Any, options: Mapping[str, Any], calls: Iterable[Call]) -> str:
+def digest(
+    app: Celery,
+    task: Any,
+    options: Mapping[str, Any],
+    calls: Iterable[Call],
+    checksums: bytearray | None = None,
+) -> str:
     """Return the SHA-256 digest of ``calls``, as the messages of ``task`` would have them.
 
     It also covers the types that JSON loses, so `{1: "a"}` differs from `{"1": "a"}`. The task may see that
     difference, because a route can choose another serializer, and a custom `apply_async` can encode the keys.
+    The checksums of the first calls are appended to ``checksums``.
 
     Raises:
         TypeError, EncodeError: a call cannot be sent. A note has its index.
@@ -76,9 +86,10 @@ def digest(app: Celery, task: Any, options: Mapping[str, Any], calls: Iterable[C
         except (TypeError, EncodeError) as error:
             error.add_note(f"submit_many: item {index} is invalid, so nothing was sent")
             raise
-        total.update(b"%d:%b" % (len(body), body))
-        if is_json:
-            total.update("".join(_lost_types(call)).encode())
+        item = b"%d:%b%b" % (len(body), body, "".join(_lost_types(call)).encode() if is_json else b"")
+        total.update(item)
+        if checksums is not None and len(checksums) < _CHECKSUMS:
+            checksums += zlib.crc32(item).to_bytes(_CHECKSUM)
     return total.hexdigest()
 
 
@@ -215,7 +226,7 @@ def exists(app: Celery, name: str) -> bool:
         return named_jobs.read(_store_of(app).client, name) is not None
 
 
-def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
+def begin(app: Celery, wanted: Job, backend: Any, checksums: bytes, *, restart: bool) -> Progress:
     """Record the job ``wanted``, or resume the job that has its name. ``backend`` has the tasks' results.
 
     Raises:
@@ -229,6 +240,7 @@ def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
         # The index first, so that no record is unlisted after a kill.
         pipe.zremrangebyscore(job_records.INDEX, "-inf", wanted.started)
         pipe.zadd(job_records.INDEX, {wanted.name: wanted.started + seconds})
+        pipe.set(job_records.checksums_key(wanted), checksums, ex=seconds)
         pipe.set(job_records.key(wanted.name), wanted.encode(), nx=not restart, ex=seconds)
 
     with reaching_store():
@@ -236,7 +248,8 @@ def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
         if job is None:
             job_turns.write(store, record)
             job = named_jobs.read(store.client, wanted.name) or wanted  # another script may have been first
-    _check_same(job, wanted)
+        earlier = job.digest != wanted.digest and store.client.get(job_records.checksums_key(job))
+    _check_same(job, wanted, _first_difference(earlier or b"", checksums))
     is_new = job.prefix == wanted.prefix
     results = Results(backend, job.prefix, job.started) if job.has_results else None
     progress = Progress(store, job, results, is_new=is_new)
@@ -247,14 +260,21 @@ def begin(app: Celery, wanted: Job, backend: Any, *, restart: bool) -> Progress:
     return progress
 
 
-def _check_same(job: Job, wanted: Job) -> None:
+def _first_difference(earlier: bytes, checksums: bytes) -> str:
+    """Return the end of a refusal that names the first changed item, or "" if the checksums show none."""
+    pairs = enumerate(zip(earlier, checksums, strict=False))
+    first = next((at // _CHECKSUM for at, (was, now) in pairs if was != now), None)
+    return "" if first is None else f"; the first item that differs has the index {first}"
+
+
+def _check_same(job: Job, wanted: Job, first_difference: str) -> None:
     advice = "choose another name, or pass restart=True to run all items again"
     if job.task != wanted.task:
         difference = f"the task {job.task!r}, not {wanted.task!r}"
     elif job.total != wanted.total:
-        difference = f"{job.total:,} items, not {wanted.total:,}"
+        difference = f"{job.total:,} items, not {wanted.total:,}{first_difference}"
     elif job.digest != wanted.digest:
-        difference = "other items, or the same items in another order"
+        difference = f"other items, or the same items in another order{first_difference}"
     elif job.has_results != wanted.has_results:
         difference = f"ignore_result={not job.has_results}"
     elif job.context is not None and job.context != wanted.context:
