@@ -53,6 +53,12 @@ target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
 | --- | --- |
 | `Popen.__init__` | Mark a task's [subprocesses](howto/pools.md#subprocesses), so that they end with it. |
 
+## In a process that runs the executor's calls
+
+| Target | Purpose |
+| --- | --- |
+| `warnings.showwarning` | Return a call's warnings to its caller. |
+
 ## In the command
 
 | Target | Purpose | If the target has changed |

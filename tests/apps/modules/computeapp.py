@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import time
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +45,11 @@ def dies_once(value: Any, marker: str) -> Any:
 
 def times_out(_: Any) -> None:
     raise SoftTimeLimitExceeded
+
+
+def warns_and_parses(text: str) -> Any:
+    warnings.warn("about to parse", RuntimeWarning, stacklevel=1)
+    return json.loads(text)
 
 
 def zeros(count: int) -> Any:

@@ -36,10 +36,10 @@ def _loops_per_millisecond() -> int:
 
 
 def _measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
-    executor: str, count: int, milliseconds: int, size: int, scene: Scene, quick: bool
+    executor: str, count: int, milliseconds: int, sizes: tuple[int, int], scene: Scene, quick: bool
 ) -> Sample:
     count = count // _QUICK_SHARE if quick else count
-    arguments = map(str, (executor, scene.cores, count, _loops_per_millisecond() * milliseconds, size))
+    arguments = map(str, (executor, scene.cores, count, _loops_per_millisecond() * milliseconds, *sizes))
     variables = {"PYTHONPATH": os.pathsep.join([scene.environment["PYTHONPATH"], str(_packages())])}
     with scene.nodes(*(["default"] if executor == "cluster" else [])) as workers:
         found = scene.measure(
@@ -54,13 +54,15 @@ def _measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
     )
 
 
-def _workload(name: str, title: str, count: int, milliseconds: int = 0, size: int = 0) -> Workload:
+def _workload(
+    name: str, title: str, count: int, milliseconds: int = 0, sizes: tuple[int, int] = (0, 0)
+) -> Workload:
     return Workload(
         name=name,
         title=f"Map of {count:,} {title}",
         unit="calls/s",
         contenders=tuple(
-            Contender(*row, functools.partial(_measure, executor, count, milliseconds, size))
+            Contender(*row, functools.partial(_measure, executor, count, milliseconds, sizes))
             for executor, row in _EXECUTORS.items()
         ),
         notes=(
@@ -74,5 +76,8 @@ def _workload(name: str, title: str, count: int, milliseconds: int = 0, size: in
 WORKLOADS = (
     _workload("dask-empty", "empty calls", 2_000),
     _workload("dask-short", "calls that compute for 5 ms", 800, 5),
-    _workload("dask-arrays", "calls that compute for 50 ms, with an array of 1 MB each way", 120, 50, 10**6),
+    _workload(
+        "dask-arrays", "calls that compute for 50 ms, with an array of 1 MB each way", 120, 50, (10**6, 0)
+    ),
+    _workload("dask-shared", "calls of 5 ms that share 100 MB, which Dask scatters", 200, 5, (0, 10**8)),
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import json
@@ -16,7 +15,6 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ProcessPoolExecutor
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -34,44 +32,28 @@ from clusterkit.ops.config import plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.remote import session
-from clusterkit.runtime.compute import calls
+from clusterkit.runtime.compute import attachments, calls, host_cache
 from clusterkit.runtime.configuration import configure, join
+from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 from clusterkit.runtime.joblib_backend import ClusterBackend
 from clusterkit.runtime.util import capacity
 from tests.support.checks import executorprograms
+from tests.support.clusters.computenodes import SLOTS, node
 from tests.support.clusters.livecluster import LiveCluster
-from tests.support.clusters.workers import ENTRY, Workers
+from tests.support.clusters.workers import Workers
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, printed_lines
-from tests.support.inputs import computepackages
 from tests.support.lab.labcluster import MEASUREMENTS
 
 pytestmark = pytest.mark.live_services()
-SLOTS = 2
 #: The calls of a map of `computeapp.held` over a range from 0 that start before it is released. The first
 #: message starts first, but a node's batches can change the order of the others.
 STARTED = 1 + SLOTS
-GEVENT = ("gevent", "greenlet", "zope")
 #: The seeds of the generated programs that each test runs.
 FIRST_SEED = int(os.environ.get("TEST_SEED") or 0) * 10_000
 SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TEST_EXECUTOR_PROGRAMS") or 20))
-
-
-@contextlib.contextmanager
-def node(
-    cluster: LiveCluster, queue: str, folder: Path, *serializers: str, pool: str = "prefork", **variables: str
-) -> Iterator[Workers]:
-    with contextlib.closing(Workers(cluster, queue, folder, "computeapp")) as workers:
-        for name in ("numpy", "cloudpickle", "joblib", *(GEVENT if pool == "gevent" else ())):
-            (folder / "modules" / name).symlink_to(next(iter(find_spec(name).submodule_search_locations)))
-        workers.file = replace(workers.file, serializers=serializers)
-        variables |= {"CLUSTERKIT_APP": "computeapp:app", "C_FORCE_ROOT": "1"}
-        workers.wait_until_ready(
-            workers.launch(ENTRY, f"--concurrency={SLOTS}", f"--pool={pool}", **variables)
-        )
-        yield workers
 
 
 @pytest.fixture(scope="module")
@@ -322,7 +304,9 @@ def compare_programs(executor: ClusterExecutor, *, pickle: bool) -> None:
         mock.patch.object(executor._work, "measured", wraps=executor._work.measured) as measured,
     ):
         for seed in SEEDS:
-            executorprograms.compare(seed, reference, executor, pickle=pickle)
+            # In every other program, the largest arrays go through the store.
+            with mock.patch.object(attachments, "LARGE", attachments.SMALLEST if seed % 2 else 2**19):
+                executorprograms.compare(seed, reference, executor, pickle=pickle)
     sizes = [call.args[1] for call in measured.call_args_list]
     MEASUREMENTS.append(f"{len(SEEDS)} programs, {pickle=}: {sum(sizes)} calls in {len(sizes)} chunks")
     assert max(sizes) > 1, "no calls have shared a chunk"
@@ -395,13 +379,73 @@ def test_tasks_take_and_return_numpy_values(app: Celery, workers: Workers) -> No
     assert repr(workflow.delay().get(timeout=WAIT_TIMEOUT)) == repr(VALUES[:2])
 
 
-def test_an_oversized_array_needs_a_path(executor: ClusterExecutor) -> None:
-    largest = np.ones(calls.CALL_SIZE // 8 - 100)
-    assert np.array_equal(executor.submit(computeapp.echo, largest).result(WAIT_TIMEOUT), largest)
-    with pytest.raises(BadInputError, match="pass its path"):
-        executor.map(computeapp.echo, [1, np.zeros(2**21)])
-    with pytest.raises(ResultTooLargeError, match="return its path"):
-        executor.submit(computeapp.zeros, 2**21).result(WAIT_TIMEOUT)
+@pytest.fixture
+def store(cluster: LiveCluster) -> Iterator[Any]:
+    """The operator's client. The store's size is restored afterwards."""
+    with session.store(cluster.model) as client:
+        size = client.info("memory")["maxmemory"]
+        yield client
+        client.config_set("maxmemory", size)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("queue", ["default", "io"], ids=["json", "pickle"])
+@pytest.mark.usefixtures("workers", "pickling")
+def test_a_large_value_travels_once_and_is_then_deleted(
+    queue: str, app: Celery, trusted: Celery, store: Any
+) -> None:
+    array, text, before = np.full(3 * 2**20, len(queue)), "\u00fc" * 2**19, store.info("stats")
+    with ClusterExecutor(app=trusted if queue == "io" else app, queue=queue) as executor:
+        keys = f"{executor._dispatcher._uploads.folder}*"
+        futures = [executor.submit(computeapp.changes_and_counts, array) for _ in range(4)]
+        sums = executor.map(
+            functools.partial(computeapp.changes_and_counts, array), range(4), timeout=WAIT_TIMEOUT
+        )
+        assert len({future.result(WAIT_TIMEOUT) for future in futures}) == len({*sums}) == 1, (
+            "a write was seen"
+        )
+        for direction in ("total_net_input_bytes", "total_net_output_bytes"):
+            assert (store.info("stats")[direction] - before[direction]) // array.nbytes == 1
+        array[-1] = 7
+        np.testing.assert_equal(
+            executor.submit(computeapp.pair, array, text).result(WAIT_TIMEOUT), (array, text)
+        )
+        assert {store.ttl(key) > 0 for key in store.keys(keys)} == {True}
+    assert not store.keys(keys)
+    host_cache.sweep(idle=0)
+
+
+@pytest.mark.gate
+def test_an_argument_that_the_store_has_lost_is_sent_again(executor: ClusterExecutor, store: Any) -> None:
+    array = np.random.default_rng().random(2**17)
+    assert executor.submit(computeapp.changes_and_counts, array).result(WAIT_TIMEOUT)
+    store.delete(*store.keys(f"{store_keys.VALUES}*"))
+    assert np.array_equal(executor.submit(computeapp.echo, array).result(WAIT_TIMEOUT), array)
+
+
+@pytest.mark.gate
+def test_large_values_leave_room_in_the_store(trusted: Celery, pickling: Workers, store: Any) -> None:
+    store.config_set("maxmemory", store.info("memory")["used_memory"] + 40 * 2**20)
+    arrays = [np.full(2**20, number) for number in range(8)]
+    with ClusterExecutor(app=trusted, queue="io") as executor:
+        with pytest.raises(BadInputError, match=r"64\.0 MiB, but the result store has room for"):
+            executor.map(len, [[], np.concat(arrays)])
+        with pytest.raises(ResultTooLargeError, match="raise `result_memory`"):
+            executor.submit(computeapp.zeros, 2**23).result(WAIT_TIMEOUT)
+        assert list(executor.map(np.max, arrays, timeout=WAIT_TIMEOUT)) == [*range(8)]
+    parallel = joblib.Parallel(2, ClusterBackend(app=trusted, queue="io"), batch_size=8, timeout=WAIT_TIMEOUT)
+    assert parallel(joblib.delayed(np.max)(array) for array in arrays * 4)[-8:] == [*range(8)]
+    assert "errorstat_OOM" not in store.info("errorstats")
+    host_cache.sweep(idle=0)
+
+
+@pytest.mark.gate
+def test_errors_and_warnings_arrive(executor: ClusterExecutor) -> None:
+    with pytest.warns(RuntimeWarning, match="about to parse") as shown:
+        errors = [
+            executor.submit(computeapp.warns_and_parses, "{x").exception(WAIT_TIMEOUT) for _ in range(3)
+        ]
+    assert [(type(error), error.colno) for error in errors] == [(json.JSONDecodeError, 2)] * len(shown)
 
 
 class Touch:
@@ -455,8 +499,11 @@ def test_with_pickle_any_function_and_value_can_be_sent(trusted: Celery, picklin
 
 @pytest.mark.gate
 def test_joblib_runs_on_the_cluster(trusted: Celery, pickling: Workers) -> None:
-    with joblib.parallel_config(backend=ClusterBackend(app=trusted, queue="io")):
-        parallel = joblib.Parallel(timeout=WAIT_TIMEOUT)
+    by_name = {"cluster": functools.partial(ClusterBackend, app=trusted, queue="io")}
+    with mock.patch.dict(joblib.parallel.BACKENDS, by_name):
+        parallel = joblib.Parallel(backend="cluster", timeout=WAIT_TIMEOUT)
+        with pytest.raises(BadInputError, match="initializer"):
+            joblib.Parallel(backend="cluster", initializer=print)([])
         with pytest.raises(ZeroDivisionError):
             parallel(joblib.delayed(divmod)(1, number) for number in range(3))
         with pytest.raises(BadInputError, match="not picklable"):
@@ -465,38 +512,6 @@ def test_joblib_runs_on_the_cluster(trusted: Celery, pickling: Workers) -> None:
     assert [number for number, _ in results] == list(range(300))
     assert os.getpid() not in {pid for _, pid in results}
     assert "Task builtins:divmod[" in pickling.log(*pickling.nodes)
-
-
-SEARCH = """
-import joblib, json
-from sklearn.datasets import load_digits
-from sklearn.model_selection import GridSearchCV
-from sklearn.svm import SVC
-from clusterkit.runtime.joblib_backend import ClusterBackend
-
-def print_scores():
-    grid = {"C": [0.1, 10], "gamma": [0.001, 0.0001], "class_weight": [None, {0: 5, 8: 0.1}]}
-    search = GridSearchCV(SVC(), grid, cv=3).fit(*load_digits(return_X_y=True))
-    print(json.dumps(search.cv_results_["mean_test_score"].tolist()))
-
-print_scores()
-with joblib.parallel_config(backend=ClusterBackend(queue="cpu")):
-    print_scores()
-"""
-
-
-@pytest.mark.long
-def test_grid_search_gives_the_scores_of_a_local_run(cluster: LiveCluster, tmp_path: Path) -> None:
-    path = os.pathsep.join([str(computepackages.installed()), str(tmp_path / "modules")])
-    file = tmp_path / "client.json"
-    file.write_text(json.dumps(replace(cluster.file("producer"), serializers=("pickle",)).to_json()))
-    variables = environment(cluster, PYTHONPATH=path) | {CONFIG_VARIABLE: str(file)}
-    with node(cluster, "cpu", tmp_path, "pickle", PYTHONPATH=path) as workers:
-        local, remote = map(json.loads, printed_lines([sys.executable, "-c", SEARCH], variables))
-        assert "_fit_and_score[" in workers.log(*workers.nodes)
-    MEASUREMENTS.append(f"GridSearchCV: local {local}, on the cluster {remote}")
-    assert len(set(local)) > 1
-    assert remote == local
 
 
 def test_pool_processes_share_the_cores_among_their_blas_threads(cluster: LiveCluster) -> None:

@@ -23,7 +23,7 @@ from celery import Celery
 
 from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compute import calls
-from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
+from clusterkit.runtime.errors import BadInputError, NotCallableError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes
 from tests.support.clusters.workers import Workers, vacated
@@ -122,15 +122,9 @@ def test_invalid_calls_raise_before_anything_is_sent(executor: ClusterExecutor) 
         executor.map(compute.fibonacci, [1], chunksize=0)
 
 
-def test_call_too_large_with_its_partial_arguments_fails_alone(
-    executor: ClusterExecutor,
-) -> None:
-    large = "x" * (9 * 2**20)
-    values = executor.map(functools.partial(probes.echo, large), [large])
-    other = executor.submit(probes.echo, 1)
-    with pytest.raises(MessageTooLargeError, match="the limit is 16,777,216"):
-        next(values)
-    assert other.result(timeout=WAIT_TIMEOUT) == 1
+def test_texts_may_exceed_the_size_of_a_message(executor: ClusterExecutor) -> None:
+    large = "x" * (17 * 2**20)
+    assert list(executor.map(probes.echo, [1, large, 2], timeout=WAIT_TIMEOUT)) == [1, large, 2]
 
 
 def test_killed_pool_process_during_map_loses_no_call(

@@ -13,9 +13,10 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -48,30 +49,17 @@ class Difference:
     on_reference: Callable[[Round], Round] = lambda planned: planned
     #: Returns a value without the detail.
     without_detail: Callable[[Any], Any] = lambda value: value
-    with_pickle: bool = True
-
-
-def _without_fields(value: Any) -> Any:
-    return type(value)(*value.args) if isinstance(value, computeapp.OutOfRangeError) else value
 
 
 def _without_wording(value: Any) -> Any:
     return TypeError("generator") if type(value) is TypeError and "generator" in str(value) else value
 
 
-def _as_in_json(value: Any) -> Any:
-    if type(value) is str and not value.isascii():
-        return value.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
-    return value.replace(fold=0) if type(value) in {datetime, time} and not value.tzinfo else value
-
-
 #: The allowed differences, by their row in the section "The executor" of docs/reference/differences.md.
 DIFFERENCES = {
     "chunksize": Difference(lambda planned: replace(planned, options=planned.options | {"chunksize": 1})),
     "submit": Difference(lambda planned: replace(planned, waits=True)),
-    "exceptions": Difference(without_detail=_without_fields, with_pickle=False),
     "refused values": Difference(without_detail=_without_wording),
-    "text and times": Difference(without_detail=_as_in_json, with_pickle=False),
 }
 
 _FUNCTIONS = (
@@ -93,6 +81,7 @@ _CONSTANTS = (
     *(Decimal("1.50"), UUID(int=7), date(2027, 1, 5), time(1, 2, 3), datetime(2027, 1, 5, tzinfo=UTC)),
     datetime(2027, 10, 31, 2, 30, fold=1),  # noqa: DTZ001 - naive on purpose
     datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
+    *(timedelta(1, 2, 3), Path("a/b")),
     *(np.int8(3), np.float64(0.5), np.True_, np.str_("a")),
 )
 
@@ -113,7 +102,11 @@ class Program:
 
     def _text(self) -> str:
         letters = [*_TEXTS, chr(self.random.randrange(0x110000))]
-        return "".join(self.random.choices(letters, k=self.random.choice([1, 1, 3])))
+        text = "".join(self.random.choices(letters, k=self.random.choice([1, 1, 3])))
+        # Without pickle, a pair of surrogates is refused.
+        return (
+            text if self._pickle else text.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
+        )
 
     def _immutable(self) -> Any:
         others = [1j, Fraction(1, 3), range(3), frozenset({1})] if self._pickle else []
@@ -244,7 +237,7 @@ def _assert_same(seed: int, program: Program, expected: list[str], observed: lis
 
 def compare(seed: int, reference: Executor, executor: Executor, *, pickle: bool) -> None:
     """Assert that the program of ``seed`` observes the same on both executors, except for `DIFFERENCES`."""
-    differences = [allowed for allowed in DIFFERENCES.values() if allowed.with_pickle or not pickle]
+    differences = list(DIFFERENCES.values())
 
     def on_reference(planned: Round) -> Iterator[Any]:
         for difference in differences:

@@ -1,4 +1,4 @@
-"""Installs scikit-learn and Dask, which are too large for the development environment."""
+"""Installs scikit-learn, pandas and Dask, which are too large for the development environment."""
 
 from __future__ import annotations
 

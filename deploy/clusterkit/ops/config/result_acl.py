@@ -40,6 +40,8 @@ _READER: Final = (
     f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_SUBSCRIBE}"
     f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore) (~{pauses.PREFIX}* +mget)"
 )
+#: Sends and fetches the executor's large values, which only their user may change. Needs `_READER`.
+_VALUES: Final = f"~{store_keys.VALUES}{{0}}:* +info|memory (~{store_keys.VALUES}{{0}}:* +set +del +expire)"
 #: Starts and resumes named jobs.
 _JOBS: Final = f"(~{store_keys.JOBS}* +get +set +zadd +zremrangebyscore)"
 #: Lists named jobs.
@@ -83,6 +85,7 @@ _ROLES: Final = (
         "Stores and reads results, counts finished chord tasks, records task executions",
         f"{_CONNECTION} {_TRANSACTION} +time +wait {_SUBSCRIBE} +publish"
         f" ~{_RESULTS} ~{_GROUPS} ~{_EXECUTIONS} ~{_REVOKED} &{_RESULTS} &{_GROUPS}"
+        f" ~{store_keys.VALUES}* +info|memory"
         " +get +mget +exists +set +setex +del +expire +incrby"
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
@@ -93,7 +96,7 @@ _ROLES: Final = (
     ResultAcl(
         "scheduler",
         "Sends chords, reads results and the outcomes of its runs, maintains the schedule and its lock",
-        f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
+        f"{_CLIENT} {_CHORDS} {_READER} {_VALUES.format('scheduler')} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
         f" (~{store_keys.RUNS}* +lrange) {_VERSION}",
@@ -163,6 +166,7 @@ def _producer(producer: Producer) -> ResultAcl:
         (producer.results or producer.chords, "sends chords", _CHORDS),
         (producer.results, "reads results", _READER),
         (producer.results, "runs named jobs", _JOBS),
+        (producer.results, "sends large values", _VALUES.format(producer.user)),
         (producer.forget, "deletes results", _FORGET),
         (producer.revoke, "revokes and aborts tasks", _REVOKER),
         (producer.schedule, "changes the schedule", _ENTRIES),

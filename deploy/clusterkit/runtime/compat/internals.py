@@ -32,6 +32,14 @@ def is_json_decoder_replaced() -> bool:
     return serialization.registry._decoders.get("application/json") is not json.loads
 
 
+def has_json_decoder(kind: type) -> bool:
+    """Return whether kombu's JSON writes ``kind`` with an encoder for just that type, and reads it back."""
+    if hasattr(kind, "__json__") or issubclass(kind, (str, int, float, list, tuple, dict)):
+        return False  # the encoders are not asked
+    first = next((registered for registered in json._encoders if issubclass(kind, registered)), None)
+    return first is kind and json._encoders[kind][0] is not None
+
+
 def unwrap_proxy(proxy: Any) -> Any:
     """Return the object behind a Celery proxy, such as ``current_app`` or a ``@shared_task``."""
     return proxy._get_current_object()

@@ -5,12 +5,19 @@ encode or parse them. The JSON has only the size of each *attachment*, and the a
 order, so lists can be joined without renumbering.
 
 A message with attachments has its own content type, and is decoded into JSON's types and one `bytes`.
+
+An argument that is larger still is not attached. The JSON names its `Snapshot`, which travels through the
+result store (`large_values`).
 """
 
 from __future__ import annotations
 
 import binascii
-from collections.abc import Sequence
+import hashlib
+import json
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -26,20 +33,60 @@ SERIALIZER: Final = "clusterkit-call"
 MARKER: Final = "clusterkit.attachment"
 #: Bytes from which a value is attached. Below that, Base64 costs less than another request to the store.
 SMALLEST: Final = 2**14
+#: Bytes from which a value goes through the result store.
+LARGE: Final = 2**19
+#: The `__type__` of a `Snapshot`, and that of a whole text which is in one.
+STORED, SPILLED = "clusterkit.stored", "clusterkit.spilled"
 #: Ends the JSON, which cannot contain it.
 _END: Final = b"\0"
 
 
+@dataclass(frozen=True, eq=False, repr=False)
+class Snapshot:
+    """The bytes that a large argument had when it was encoded. ``name`` is their digest."""
+
+    name: str
+    data: bytes
+
+    @property
+    def envelope(self) -> dict[str, Any]:
+        """What stands for the bytes in JSON."""
+        return {"__type__": STORED, "__value__": [self.name, len(self.data)]}
+
+
+#: The snapshots of unfinished calls, by their size and a sample of their bytes.
+_snapshots: Final[weakref.WeakValueDictionary[tuple[int, bytes], Snapshot]] = weakref.WeakValueDictionary()
+
+
+def snapshot(data: bytes | memoryview) -> Snapshot:
+    """Return a snapshot of ``data``. Calls with equal bytes share one, which saves copying and hashing them.
+
+    The bytes are compared each time. An array's identity would not show that the caller has changed it.
+    """
+    key = len(data), bytes(data[:: len(data) // 256 | 1])
+    known = _snapshots.get(key)
+    if known is None or not known.data.startswith(data):  # `==` would compare byte by byte
+        copied = bytes(data)
+        known = _snapshots[key] = Snapshot(hashlib.sha256(copied).hexdigest(), copied)
+    return known
+
+
 class Encoded(NamedTuple):
-    """A JSON ``text``, and the attachments to which it refers."""
+    """A JSON ``text``, and the attachments and snapshots to which it refers."""
 
     text: str = ""
     attached: tuple[bytes, ...] = ()
+    stored: tuple[Snapshot, ...] = ()
+
+    @property
+    def inline_size(self) -> int:
+        """The bytes of the text, which is ASCII, and of the attachments."""
+        return len(self.text) + sum(map(len, self.attached)) if self.attached else len(self.text)
 
     @property
     def size(self) -> int:
-        """The bytes of the text, which is ASCII, and of the attachments."""
-        return len(self.text) + sum(map(len, self.attached)) if self.attached else len(self.text)
+        """The bytes of all parts."""
+        return self.inline_size + (sum(len(value.data) for value in set(self.stored)) if self.stored else 0)
 
 
 NOTHING: Final = Encoded()
@@ -50,19 +97,39 @@ def joined(lists: Sequence[Encoded]) -> Encoded:
     if len(lists) == 1:
         return lists[0]
     items = ",".join([encoded.text[1:-1] for encoded in lists])
-    return Encoded(f"[{items}]", tuple(chain.from_iterable([encoded.attached for encoded in lists])))
+    attached = chain.from_iterable([encoded.attached for encoded in lists])
+    stored = chain.from_iterable([encoded.stored for encoded in lists])
+    return Encoded(f"[{items}]", tuple(attached), tuple(stored))
 
 
-def in_base64(data: bytes) -> str:
+def fitted(encoded: Encoded, room: int) -> Encoded:
+    """Return ``encoded``, moved into a snapshot if it would take more than ``room`` bytes of a message."""
+    if encoded.inline_size <= room:
+        return encoded
+    whole = snapshot(packed(encoded))
+    return Encoded(
+        json.dumps({"__type__": SPILLED, "__value__": whole.envelope}), (), (*encoded.stored, whole)
+    )
+
+
+def in_base64(data: bytes | memoryview) -> str:
     """Return ``data`` as the JSON value that needs no attachment."""
     return binascii.b2a_base64(data, newline=False).decode()
 
 
 class Reader:
-    """Hands out the concatenated attachments in ``data``, which may be in Base64, one after another."""
+    """Hands out the concatenated attachments in ``data``, which may be in Base64, one after another.
 
-    def __init__(self, data: bytes | memoryview | str = b"") -> None:
+    ``open_stored`` takes the name and size of a snapshot, and returns writable memory of its own.
+    """
+
+    def __init__(
+        self,
+        data: bytes | memoryview | str = b"",
+        open_stored: Callable[[str, int], memoryview] | None = None,
+    ) -> None:
         self._rest = memoryview(binascii.a2b_base64(data) if isinstance(data, str) else data)
+        self.open_stored = open_stored
 
     def read(self, size: object) -> memoryview:
         """Return the next ``size`` bytes, or raise `ValueError` if there are fewer."""
@@ -72,9 +139,9 @@ class Reader:
         return data
 
 
-def packed(text: str | bytes, attached: Sequence[bytes]) -> bytes:
-    """Return a JSON ``text`` and its attachments as one value."""
-    return b"".join((ensure_bytes(text), _END, *attached))
+def packed(encoded: Encoded) -> bytes:
+    """Return a JSON text and its attachments as one value."""
+    return b"".join((ensure_bytes(encoded.text), _END, *encoded.attached))
 
 
 def unpacked(value: bytes) -> tuple[bytes, memoryview]:
@@ -98,11 +165,11 @@ def register() -> None:
 
 
 def _dumps(body: Any) -> bytes:
-    attached = []
+    attached: tuple[bytes, ...] = ()
     if not isinstance(body, dict) and body[0] and type(body[0][-1]) is bytes:  # a dict is protocol 1
         (*args, data), kwargs, embed = body
-        body, attached = (args, kwargs, embed), [data]
-    return packed(serialization.dumps(body, "json")[2], attached)
+        body, attached = (args, kwargs, embed), (data,)
+    return packed(Encoded(serialization.dumps(body, "json")[2], attached))
 
 
 def _loads(value: bytes) -> Any:

@@ -5,8 +5,7 @@ top-level functions of the modules listed in the app's `clusterkit_callables` se
 is a cluster whose inventory allows pickle, where any producer can run any code anyway.
 
 The calls of a message have no mutable object in common: each gets its own decoded arguments and function, and
-its result or exception is encoded before the next call starts. Only immutable values are exempt. Read-only
-arrays would save a copy, but would fail a function that works on `ProcessPoolExecutor`.
+its result or exception is encoded before the next call starts. Only immutable values are exempt.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ import hashlib
 import importlib
 import inspect
 import json
+import math
 import os
 import signal
 import sys
 import time
-import traceback
 from concurrent.futures import BrokenExecutor, CancelledError
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,7 +32,7 @@ from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
-from clusterkit.runtime.compute import attachments, call_values
+from clusterkit.runtime.compute import attachments, call_values, host_cache, large_values, raised
 from clusterkit.runtime.compute.attachments import Encoded
 from clusterkit.runtime.compute.call_values import (
     EXACT,
@@ -46,11 +45,10 @@ from clusterkit.runtime.compute.call_values import (
 )
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_FOLDER, CALL_SCOPE
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
-from clusterkit.runtime.masking import shortening
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -65,16 +63,13 @@ SETTING: Final = "clusterkit_callables"
 MAX_DELIVERIES: Final = 10
 #: Maximum bytes in a chunk of several calls. Larger messages are no faster.
 CHUNK_SIZE: Final = 2**20
-#: Maximum bytes in one call; 1 MiB is reserved for the rest of the message.
-CALL_SIZE: Final = MAX_MESSAGE_SIZE - 2**20
 #: Characters of a function's name that lists show.
 _LONGEST_LABEL: Final = 200
 _SENDABLE: Final = (
-    "only ints, floats, strings, lists, tuples, dicts, dates, decimals, bytes or NumPy values: convert a set"
-    " with list(), a path with str(), and a complex number with numpy.complex128(). Other types need pickle"
-    " in the inventory's `serializers`"
+    "only JSON's types, tuples, bytes, dates, times, decimals, UUIDs, paths, NumPy values or data frames:"
+    " convert a set with list(), and a complex number with numpy.complex128(). Other types need pickle in the"
+    " inventory's `serializers`"
 )
-_TOO_LARGE_ADVICE: Final = "save the data where the caller and the workers can read it, and {} its path"
 #: Starts the envelope of a type that kombu's decoder may refuse.
 _OWN_TYPE: Final = '"__type__": "clusterkit.'
 #: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
@@ -253,6 +248,7 @@ def register(app: Celery) -> None:
         flat: bool = False,  # noqa: FBT001, FBT002
         common: str = "",
         attached: bytes | str = b"",
+        shared: list[str] | None = None,
     ) -> None:
         """Run a batch of calls to one function, and publish the return values and errors through Redis.
 
@@ -266,9 +262,12 @@ def register(app: Celery) -> None:
             flat: Treat each item of `calls` as the call's only argument.
             common: `[args, kwargs]` as JSON, to add to every call. In a pickle, the function may follow.
             attached: The attachments of `common`, and then those of `calls`.
+            shared: The names of the large arguments that the host should keep for other calls. It is passed,
+                as a keyword, only if the previous release's workers must defer the message.
         """
         backend, request = task.backend, task.request
         deliveries, encoding = request.get("x-delivery-count") or 0, request.get(CALL_ENCODING)
+        folder = request.get(CALL_FOLDER) if large_values.owner(request.get(CALL_FOLDER)) else ""
         if not _may_start(backend, request, channel, claim=claim):
             # Report it anyway: the sender may have lost the store's reply to its cancellation.
             outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
@@ -281,27 +280,34 @@ def register(app: Celery) -> None:
                 )
             )
         else:
-            outcome = _run(
+            stored = host_cache.Values(backend, folder, shared or ()).open if folder else None
+            outcome = run(
                 app,
                 function,
                 calls,
                 stop=stop,
                 flat=flat,
                 common=common,
-                attached=attached,
+                reader=attachments.Reader(attached, stored),
                 encoding=encoding,
-                references=bool(request.get(CALL_REFERENCES)),
+                references=bool(folder),
             )
-        outcome["by"] = f"{request.hostname}/{os.getpid()}"
-        _publish(backend, request, _encoded(outcome), channel)
+        by = {"by": f"{request.hostname}/{os.getpid()}"}
+        try:
+            _publish(backend, request, as_json(outcome | by), channel, folder)
+        except ResultTooLargeError as error:
+            _publish(backend, request, as_json(_without_run(error) | by), channel, folder)
 
 
-def _publish(backend: Any, request: Any, outcome: Encoded, channel: str) -> None:
+def _publish(backend: Any, request: Any, outcome: Encoded, channel: str, folder: str = "") -> None:
     """Store and publish `outcome` as a result that any reader can decode, as a redelivery's worker must."""
     text, beside = outcome.text, {}
-    if outcome.attached:
-        # A new name for each run, or the caller could get one run's result with another's attachments.
-        name, value = f"attachment-{celery.uuid()}", attachments.packed(text, outcome.attached)
+    # A new name for each run, or the caller could get one run's result with another's attachments.
+    if folder and outcome.size >= attachments.LARGE:
+        value = attachments.packed(outcome)
+        text = json.dumps({"stored": large_values.store_result(backend, folder, value), "bytes": len(value)})
+    elif outcome.attached:
+        name, value = f"attachment-{celery.uuid()}", attachments.packed(outcome)
         text, beside = json.dumps({"attachment": name, "bytes": len(value)}), {name: value}
     elif request.get(CALL_ENCODING) and _OWN_TYPE in text:
         text = json.dumps(text)
@@ -326,7 +332,7 @@ def _may_start(backend: Any, request: Any, channel: str, *, claim: bool) -> bool
     return bool(backend.ensure(announce_and_read, ()) != CANCELLED)
 
 
-def _run(  # noqa: PLR0913
+def run(  # noqa: PLR0913
     app: Celery,
     function: str,
     calls: str | list[Any],
@@ -334,28 +340,37 @@ def _run(  # noqa: PLR0913
     stop: bool,
     flat: bool = False,
     common: str = "",
-    attached: bytes | str = b"",
+    reader: attachments.Reader | None = None,
     encoding: object = None,
     references: bool = False,
 ) -> dict[str, Any]:
-    """Run the calls, and return their outcome. Its `values` are encoded."""
+    """Run the calls, and return their outcome. Its `values` are encoded.
+
+    ``references`` says whether the sender can decode all that this version writes.
+    """
+    reader = reader or attachments.Reader()
     try:
         codec = call_values.of_message(app, encoding)
-        reader = attachments.Reader(attached)
         target = _Target(app, function, codec, common or "[[], {}]", reader)
         # Decoded here, so that the worker's main process only has to read a string.
         items = codec.restore_apart(call_values.parse(calls, reader) if isinstance(calls, str) else calls)
+    except SoftTimeLimitExceeded:
+        raise
     except Exception as error:  # noqa: BLE001 - importing may raise anything
         if isinstance(error, ModuleNotFoundError):
             error.args = (f"{error} on the worker; add it to the deployed app or its dependencies",)
-        return _without_run(error)
+        return _without_run(error) | {"missing": isinstance(error, large_values.MissingValueError)}
     if codec is EXACT and not references:
         codec = WITHOUT_REFERENCES
     started = time.perf_counter()
-    values, errors = _call_all(target, items, codec, flat=flat, stop=stop)
+    values: list[Any] = []
+    recorder = raised.Recorder(codec, values.__len__)
+    with recorder.recording() if references else contextlib.nullcontext():
+        errors = _call_all(target, items, values, codec, flat=flat, stop=stop)
     return {
-        "values": _encoded_values(values, errors, codec),
+        "values": _encoded_values(values, errors, codec, math.inf if references else MAX_MESSAGE_SIZE),
         "errors": errors,
+        "warnings": recorder.warnings,
         # With the copies and the encoding, so that calls with large values get small chunks.
         "seconds": time.perf_counter() - started,
         "source": _deployed_digest(function.partition(":")[0]),
@@ -398,11 +413,10 @@ def _members(common: list[Any]) -> tuple[Any, ...]:
     return (*arguments, *keywords.values(), *sent)
 
 
-def _call_all(
-    target: _Target, items: Iterable[Any], codec: Encoding, *, flat: bool, stop: bool
-) -> tuple[list[Any], dict[str, Any]]:
-    """Return each call's value, a scalar or `Encoded`, and the errors by the number of their call."""
-    values: list[Any] = []
+def _call_all(  # noqa: PLR0913
+    target: _Target, items: Iterable[Any], values: list[Any], codec: Encoding, *, flat: bool, stop: bool
+) -> dict[str, Any]:
+    """Append each call's value, a scalar or `Encoded`, to ``values``. Return the errors by index."""
     errors: dict[str, Any] = {}
     shared = target.shared
     for item in items:
@@ -420,52 +434,31 @@ def _call_all(
             values.append(value if type(value) in SCALARS else _encoded_value(value, codec))
         except (SoftTimeLimitExceeded, WorkerShutdown, WorkerTerminate):
             raise
-        except (Exception, SystemExit) as error:
+        except (Exception, SystemExit, KeyboardInterrupt, BaseExceptionGroup) as error:
             if isinstance(error, SystemExit) and error.code == TERMINATED:
                 raise  # the worker lost its connection; the broker redelivers the message
-            errors[str(len(values))] = _description(error, codec)
+            errors[str(len(values))] = raised.description(error, codec)
             values.append(None)
             if stop:
                 break
-    return values, errors
+    return errors
 
 
 def _without_run(error: Exception) -> dict[str, Any]:
-    return {"values": Encoded("[]"), "errors": {}, "error": _description(error, PLAIN), "seconds": 0.0}
+    return {"values": Encoded("[]"), "errors": {}, "error": raised.description(error, PLAIN), "seconds": 0.0}
 
 
-def _description(error: BaseException, codec: Encoding) -> dict[str, Any]:
-    kind = type(error)
-    try:
-        # Parsed without decoding, because the outcome is encoded as a whole.
-        arguments = json.loads((WITHOUT_REFERENCES if codec is PICKLED else codec).dumps(list(error.args)))
-    except (TypeError, ValueError, RecursionError):
-        arguments = [str(error)]
-    text = "".join(traceback.format_exception(error)) if error.__traceback__ else ""
-    description = {
-        "exc_module": kind.__module__,
-        "exc_type": kind.__qualname__,
-        "exc_message": shortening.short_arguments(arguments),
-        "traceback": shortening.shortened(text),
-    }
-    if codec is PICKLED:
-        with contextlib.suppress(Exception):  # the other fields then describe it
-            if len(pickled := codec.dumps([error])) <= CHUNK_SIZE:
-                description["pickled"] = json.loads(pickled)
-    return description
-
-
-def _encoded(outcome: dict[str, Any]) -> Encoded:
+def as_json(outcome: dict[str, Any]) -> Encoded:
     """Return `outcome` as JSON. Its `values` are encoded already."""
     others = kombu_json.dumps({name: value for name, value in outcome.items() if name != "values"})
-    text, attached = outcome["values"]
+    text, attached, _ = outcome["values"]
     return Encoded(f'{others[:-1]}, "values": {text}}}', attached)
 
 
 def _encoded_value(value: Any, codec: Encoding) -> Encoded:
     """Return a call's return ``value`` as a JSON list of one, or raise the call's error."""
     try:
-        encoded = codec.encode([value])
+        return codec.encode([value])
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:  # noqa: BLE001 - a value's own code may raise anything
@@ -473,25 +466,29 @@ def _encoded_value(value: Any, codec: Encoding) -> Encoded:
         raise TypeError(
             f"the function returned a value that is not {codec.requirement}: {error}{advice}"
         ) from None
-    if encoded.size > MAX_MESSAGE_SIZE:
-        problem = f"the result has {encoded.size:,} bytes; the limit is {MAX_MESSAGE_SIZE:,}"
-        raise ResultTooLargeError(f"{problem}: {_TOO_LARGE_ADVICE.format('return')}")
-    return encoded
 
 
-def _encoded_values(values: list[Any], errors: dict[str, Any], codec: Encoding) -> Encoded:
-    """Return the `values` of `_call_all` as one JSON list. Add an error for each scalar that is too large."""
-    with contextlib.suppress(ValueError):  # an int has too many digits
-        if Encoded not in map(type, values) and (encoded := codec.encode(values)).size <= MAX_MESSAGE_SIZE:
+def _encoded_values(values: list[Any], errors: dict[str, Any], codec: Encoding, largest: float) -> Encoded:
+    """Return the `values` of `_call_all` as one JSON list. Add an error for each that cannot be sent."""
+    with contextlib.suppress(ValueError):  # an int has too many digits, or a text has surrogates
+        if Encoded not in map(type, values) and (encoded := codec.encode(values)).size <= largest:
             return encoded
     lists = []
     for number, value in enumerate(values):
         try:
-            lists.append(value if type(value) is Encoded else _encoded_value(value, codec))
+            lists.append(_at_most(largest, value if type(value) is Encoded else _encoded_value(value, codec)))
         except (TypeError, ResultTooLargeError) as error:
-            errors[str(number)] = _description(error, codec)
+            errors[str(number)] = raised.description(error, codec)
             lists.append(codec.encode([None]))
     return attachments.joined(lists)
+
+
+def _at_most(largest: float, value: Encoded) -> Encoded:
+    if value.size > largest:
+        raise ResultTooLargeError(
+            f"the result has {value.size:,} bytes; the limit is {largest:,}: update the caller's library"
+        )
+    return value
 
 
 def _refusal(codec: Encoding, error: Exception) -> BadInputError:
@@ -502,7 +499,7 @@ def _refusal(codec: Encoding, error: Exception) -> BadInputError:
 def to_json(items: list[Any], codec: Encoding = EXACT, *, together: bool = False) -> Encoded:
     """Return `items` as a JSON list, or raise `BadInputError` if one is not serializable."""
     try:
-        return codec.encode(items, together=together)
+        return codec.encode(items, together=together, stores=True)
     except Exception as error:  # a value's own code may raise anything
         raise _refusal(codec, error) from error
 
@@ -530,13 +527,12 @@ def beside(common: list[Any], items: Iterable[Any], codec: Encoding, *, flat: bo
     return map(as_sent, items)
 
 
-def check_json(items: list[Any], codec: Encoding = EXACT) -> None:
-    """Raise `BadInputError` if one of `items` is not serializable, or has an array that is too large."""
+def check_json(items: list[Any], codec: Encoding = EXACT) -> int:
+    """Return the bytes of the largest array in `items`. Raise `BadInputError` if one is not serializable."""
     try:
-        largest = codec.check(items)
+        return codec.check(items)
     except Exception as error:  # as above
         raise _refusal(codec, error) from error
-    _check_length(largest)
 
 
 def chunk_size(app: celery.Celery) -> int:
@@ -550,7 +546,7 @@ def chunks(
     """Split `items` into chunks of `size` bytes. Yield each chunk's JSON and number of items.
 
     Raises:
-        BadInputError: An item is not JSON-serializable, or is too large on its own.
+        BadInputError: An item is not JSON-serializable.
     """
     encoded = to_json(items, codec)
     if encoded.size > size and len(items) > 1:
@@ -558,20 +554,4 @@ def chunks(
         for start in range(0, len(items), count):
             yield from chunks(items[start : start + count], size, codec)
     else:
-        check_size(encoded)
         yield encoded, len(items)
-
-
-def check_size(call: Encoded) -> None:
-    """Raise `BadInputError` if the arguments of one `call` do not fit in a message."""
-    # The message embeds the JSON as a string, which escapes these two characters.
-    if 2 * call.size > CALL_SIZE:
-        _check_length(call.size + call.text.count('"') + call.text.count("\\"))
-
-
-def _check_length(size: int) -> None:
-    if size > CALL_SIZE:
-        raise BadInputError(
-            f"the arguments of a call have {size / 2**20:.1f} MiB; the limit is {CALL_SIZE / 2**20:.0f} MiB",
-            next_step=_TOO_LARGE_ADVICE.format("pass"),
-        )

@@ -8,7 +8,7 @@ from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from clusterkit.runtime.compute.attachments import NOTHING, Encoded
+from clusterkit.runtime.compute.attachments import NOTHING, Encoded, Snapshot
 
 #: The calls' return values, and their exceptions by call index.
 Outcomes = tuple[list[Any], dict[int, BaseException]]
@@ -27,6 +27,7 @@ class Chunk:
         scope: The id under which the chunk can be cancelled together with others.
         timed_as: The key under which the duration of the calls is recorded. Default: ``function``.
         may_have_started: Whether a worker has announced the start, or the thread may have missed that.
+        is_resent: Whether the chunk was sent again, because the store had lost one of its arguments.
     """
 
     function: str
@@ -42,6 +43,12 @@ class Chunk:
     timed_as: str = ""
     sent_at: float = 0.0
     may_have_started: bool = False
+    is_resent: bool = False
+
+    @property
+    def stored(self) -> tuple[Snapshot, ...]:
+        """The large arguments, which must be in the result store before the message is sent."""
+        return self.common.stored + self.calls.stored
 
     def start(self) -> None:
         """Record that a worker has started the calls."""

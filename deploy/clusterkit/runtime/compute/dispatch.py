@@ -4,6 +4,9 @@ Workers publish the results of all chunks on one pub/sub channel, so a chunk nee
 The thread also polls for results, in case it missed a message. A result with attachments only names the key
 that has them, because publishing would send them to the store twice.
 
+Large values are sent and fetched a few pieces at a time, so that the thread keeps serving its connections. A
+chunk waits until the store has its large arguments, and later chunks wait behind it.
+
 A single call is cancelled by a claim, which decides exactly whether it runs. Other chunks are cancelled by
 their scope, such as one `map`: a claim for each would cost a write to the store's disk.
 """
@@ -19,8 +22,8 @@ import socket
 import sys
 import threading
 import time
-import warnings
 from collections import deque
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
@@ -29,12 +32,18 @@ from celery.states import READY_STATES
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.compat import internals
-from clusterkit.runtime.compute import attachments, call_values, calls
+from clusterkit.runtime.compute import attachments, call_values, calls, large_values, outcomes, raised
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_REFERENCES, CALL_SCOPE
+from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_FOLDER, CALL_SCOPE
 from clusterkit.runtime.core.publish.frames import Maker
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
-from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError, RefusedError
+from clusterkit.runtime.errors import (
+    BadInputError,
+    MessageTooLargeError,
+    NotAllowedError,
+    PublishTimeoutError,
+    RefusedError,
+)
 
 if TYPE_CHECKING:
     import logging
@@ -42,7 +51,7 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-    from clusterkit.runtime.compute.chunks import Chunk, Outcomes, Work
+    from clusterkit.runtime.compute.chunks import Chunk, Work
     from clusterkit.runtime.core.store import backend
 
 logger: logging.Logger = get_logger(__name__)
@@ -61,20 +70,20 @@ _TICK: Final = 0.5
 _BATCH: Final = 100
 #: Bytes sent or fetched before the thread reads results again. The store disconnects a subscriber that lags.
 _BURST: Final = 4 * 2**20
+#: Pieces of received results that may wait for their deletion.
+_PIECES_KEPT: Final = 16
 #: Stands for every scope.
 _ALL: Final = "*"
 _STORE_ERRORS: Final = (redis.exceptions.RedisError, OSError)
 
 
-class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
-    """The worker's traceback, attached as ``__cause__`` to an exception that a call raised."""
+@dataclass
+class _Download:
+    """A result whose outcome is in other ``keys``, and the ``pieces`` that were fetched so far."""
 
-    def __init__(self, tb: str) -> None:
-        super().__init__(tb)
-        self.tb = tb
-
-    def __str__(self) -> str:
-        return f'\n"""\n{self.tb}"""'
+    meta: dict[str, Any]
+    keys: list[Any]
+    pieces: list[bytes] = field(default_factory=list)
 
 
 class Dispatcher:
@@ -86,24 +95,28 @@ class Dispatcher:
         self._options: dict[str, Any] = {"queue": queue} if queue else {}
         self._channel = self._backend.get_key_for_task(uuid()).decode()
         self.encoding = call_values.of_sender(app)
-        #: By function, scope and serializer.
-        self._makers: dict[tuple[str, str, str], Maker] = {}
-        #: Module -> the hashes of its deployed source that were compared, or None after a warning.
-        self._compared: dict[str, set[str] | None] = {}
+        self._room, self._outcomes = calls.chunk_size(app), outcomes.Reader(work, self.encoding)
+        cluster = app.conf.get("clusterkit_cluster_file")
+        self._uploads = large_values.Uploads(self._backend, cluster.role if cluster else "")
+        #: By function, scope, serializer, and whether the message has a keyword.
+        self._makers: dict[tuple[str, str, str, bool], Maker] = {}
         self._pipeline: Pipeline | None = None
         self._numbers = itertools.count()
         #: Task id -> chunk without a result; only the thread changes it.
         self._sent: dict[str, Chunk] = {}
-        #: Task id -> result whose attachment has yet to be fetched. Its chunk is still in `_sent`.
-        self._unfetched: dict[str, dict[str, Any]] = {}
+        #: The task ids in `_sent` whose messages wait for their large arguments.
+        self._staged: deque[str] = deque()
+        #: By task id. The chunk is still in `_sent`.
+        self._unfetched: dict[str, _Download] = {}
         self._revoked: deque[str] = deque()
         self._cancelled_scopes: deque[str] = deque()
         #: Whether the last cancellation failed to reach the store.
         self._store_failed = False
         self._lock = threading.Lock()
-        #: Keys of results that were received, and of the claims of their chunks.
+        #: Keys of results that were received, of the claims of their chunks, and of their large values.
         self._received: list[Any] = []
         self._claims: list[str] = []
+        self._pieces: list[str] = []
         #: Worker process -> monotonic time of its last result.
         self._processes: dict[str, float] = {}
         self._listener: Any = None
@@ -130,6 +143,11 @@ class Dispatcher:
             self._awake = True
         with contextlib.suppress(BlockingIOError):
             self._waker.send(b".")
+
+    def check_room(self, size: int) -> None:
+        """Raise `BadInputError` if the result store has no room for an argument of ``size`` bytes."""
+        with contextlib.suppress(*_STORE_ERRORS):  # the thread checks again, before it sends anything
+            self._uploads.check(size)
 
     def close(self) -> None:
         """Signal the thread to exit once all calls have finished."""
@@ -193,6 +211,8 @@ class Dispatcher:
         finally:
             try:
                 self._delete_received()
+                with contextlib.suppress(*_STORE_ERRORS):
+                    self._uploads.delete_unused(set())
                 if self._pipeline is not None:
                     self._pipeline.close()
                 self._stop_listening()
@@ -268,45 +288,85 @@ class Dispatcher:
         """Send the chunks that are due. Return True if more may be due."""
         size = 0
         while size < _BURST:
-            oldest = next(iter(self._sent.values()), None)
-            waited = time.monotonic() - oldest.sent_at if oldest else 0.0
-            chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
-            if chunk is None:
-                return False
-            size += chunk.calls.size + chunk.common.size
-            self._publish(self._dispatch, chunk)
+            if not self._staged:
+                oldest = next(iter(self._sent.values()), None)
+                waited = time.monotonic() - oldest.sent_at if oldest else 0.0
+                chunk = self._work.next_chunk(len(self._sent), max(len(self._processes), 1), waited)
+                if chunk is None:
+                    return False
+                self._stage(chunk)
+            task_id = self._staged[0]
+            if chunk := self._sent.get(task_id):
+                if chunk.stored and (has_more := self._upload(task_id, chunk)) is not None:
+                    return has_more
+                size += chunk.calls.size + chunk.common.inline_size
+                self._publish(self._dispatch, task_id, chunk)
+            self._staged.popleft()
         return True
 
-    def _maker(self, function: str, scope: str, serializer: str) -> Maker:
-        key = function, scope, serializer
+    def _stage(self, chunk: Chunk) -> None:
+        chunk.calls, chunk.sent_at = attachments.fitted(chunk.calls, self._room), time.monotonic()
+        self._sent[task_id := uuid()] = chunk  # first, so that any error can fail the chunk
+        self._staged.append(task_id)
+
+    def _upload(self, task_id: str, chunk: Chunk) -> bool | None:
+        """Store more of a chunk's large arguments. Return None when done, or whether to go on at once."""
+        if self._is_cancelled or (chunk.claim and chunk.future.cancel_requested):
+            self._sent.pop(task_id).cancel()
+            return True
+        try:
+            if self._listener is None or not self._uploads.has_room(chunk.stored, self._in_use):
+                return False
+            with self._backend.without_retries():
+                return None if self._uploads.advance(chunk.stored) else True
+        except (BadInputError, NotAllowedError) as error:
+            self._sent.pop(task_id).fail(error)
+        except _STORE_ERRORS as error:
+            self._lose(error)
+        return True
+
+    def _in_use(self, *, with_staged: bool = False) -> set[str]:
+        """Return the names of the large arguments that unfinished messages have."""
+        left_out = () if with_staged else set(self._staged)
+        chunks = (chunk for task_id, chunk in self._sent.items() if task_id not in left_out)
+        return {value.name for chunk in chunks for value in chunk.stored}
+
+    def _maker(self, function: str, scope: str, serializer: str, *, has_keyword: bool) -> Maker:
+        key = function, scope, serializer, has_keyword
         if key not in self._makers:
             if len(self._makers) >= _BATCH:
                 self._makers.clear()
-            headers = {CALL_ENCODING: self.encoding.name, CALL_REFERENCES: True, CALL_SCOPE: scope}
+            headers = {
+                CALL_ENCODING: self.encoding.name,
+                CALL_FOLDER: self._uploads.folder,
+                CALL_SCOPE: scope,
+            }
             options = {
                 **self._options,
                 "shadow": function,
                 "argsrepr": f"({function}, ...)",
+                "kwargsrepr": "{}",
                 "headers": headers,
                 "serializer": serializer,
             }
             self._makers[key] = Maker(self._app, self._app.tasks[calls.CALL], options)
         return self._makers[key]
 
-    def _dispatch(self, chunk: Chunk) -> None:
-        task_id, function = uuid(), chunk.function
-        chunk.sent_at = time.monotonic()
-        self._sent[task_id] = chunk  # first, so that any error below can fail the chunk
+    def _dispatch(self, task_id: str, chunk: Chunk) -> None:
+        function, chunk.sent_at = chunk.function, time.monotonic()
         serializer, attached = attachments.as_argument(chunk.common.attached + chunk.calls.attached)
-        maker = self._maker(function, chunk.scope, serializer)
+        keywords = {}
+        if any(map(call_values.NEWER_TYPE.search, (chunk.common.text, chunk.calls.text))):
+            keywords["shared"] = sorted({value.name for value in chunk.stored if self._uploads.use(value)})
+        maker = self._maker(function, chunk.scope, serializer, has_keyword=bool(keywords))
         if self._pipeline is None:
             deadline = self._app.conf.get("clusterkit_publish_deadline")
             self._pipeline = Pipeline(self._app, self, window=WINDOW, timeout=deadline)
         number = next(self._numbers)
         others = (self._channel, chunk.stop, chunk.claim, chunk.flat, chunk.common.text, *attached)
         try:
-            message = maker.message(number, task_id, (function, chunk.calls.text, *others), {})
-        except MessageTooLargeError as error:  # the shared arguments plus one large call
+            message = maker.message(number, task_id, (function, chunk.calls.text, *others), keywords)
+        except MessageTooLargeError as error:  # the broker's limit is very low
             self._sent.pop(task_id).fail(error)
             return
         if chunk.claim:
@@ -316,7 +376,7 @@ class Dispatcher:
             return
         self._pipeline.declare(maker.declare)
         self._pipeline.send(message)
-        if self._work.idle:
+        if chunk.stored or self._work.idle:
             self._pipeline.poll()
 
     def _publish(self, act: Callable[..., Any], *args: Any) -> None:
@@ -402,6 +462,9 @@ class Dispatcher:
                     if meta:
                         self._take(meta)
             self._delete_received()
+            if self._uploads:  # a value stays for a moment, because the caller's next call may have it too
+                self._uploads.delete_unused(self._in_use(with_staged=True), _POLL_INTERVAL)
+                self._uploads.renew()
         except _STORE_ERRORS as error:
             self._lose(error)
 
@@ -430,104 +493,96 @@ class Dispatcher:
             return
         if status not in READY_STATES:
             return  # the worker lost its connection, and the message will be redelivered
-        if isinstance(result := meta.get("result"), dict) and result.keys() == {"attachment", "bytes"}:
-            if chunk is not None:
-                chunk.may_have_started = True
-                self._unfetched[task_id] = meta
-                return
-            self._received.append(self._backend.get_key_for_task(result["attachment"]))
-        self._finish(meta)
+        if not (keys := self._keys_of(meta.get("result"))):
+            self._finish(meta)
+        elif chunk is None or (task_id in self._unfetched and self._unfetched[task_id].keys != keys):
+            self._discard(keys)  # the calls were cancelled, or have run twice
+            self._received += [self._backend.get_key_for_task(task_id)] * (chunk is None)
+        else:
+            chunk.may_have_started = True
+            self._unfetched.setdefault(task_id, _Download(meta, keys))
+
+    def _keys_of(self, result: Any) -> list[Any]:
+        """Return the keys that have the outcome of ``result``, unless it is the outcome itself."""
+        if isinstance(result, dict) and result.keys() == {"attachment", "bytes"}:
+            return [self._backend.get_key_for_task(result["attachment"])]
+        if isinstance(result, dict) and result.keys() == {"stored", "bytes"}:
+            return large_values.keys(result["stored"], result["bytes"])
+        return []
+
+    def _discard(self, keys: list[Any]) -> None:
+        (self._received if isinstance(keys[0], bytes) else self._pieces).extend(keys)
 
     def _fetch(self) -> None:
-        """Fetch the attachments of the oldest results in one request, and finish their chunks."""
+        """Fetch the next pieces of the oldest results in one request, and finish the complete ones."""
         if not self._unfetched or self._listener is None:
             return
-        results, size = [], 0
-        for meta in self._unfetched.values():
-            results.append(meta)
-            if (size := size + meta["result"]["bytes"]) >= _BURST:
+        wanted: list[tuple[_Download, Any]] = []
+        size = 0
+        for download in self._unfetched.values():
+            wanted += [(download, key) for key in download.keys[len(download.pieces) :][: large_values.BURST]]
+            if (size := size + download.meta["result"]["bytes"]) >= _BURST:
                 break
-        keys = [self._backend.get_key_for_task(meta["result"]["attachment"]) for meta in results]
-        for meta, key, value in zip(results, keys, self._backend.mget(keys), strict=True):
-            del self._unfetched[meta["task_id"]]
-            self._received.append(key)
-            missing = LookupError(f"the result store no longer has {key.decode()}; submit the call again")
-            self._finish({**meta, "result": missing if value is None else value})
+        for (download, _), piece in zip(wanted, self._backend.mget([key for _, key in wanted]), strict=True):
+            download.pieces.append(piece)
+            if len(download.pieces) == len(download.keys):
+                del self._unfetched[download.meta["task_id"]]
+                self._discard(download.keys)
+                missing = LookupError("the result store no longer has the result; submit the call again")
+                result = missing if None in download.pieces else b"".join(download.pieces)
+                download.pieces.clear()
+                self._finish({**download.meta, "result": result})
 
     def _finish(self, meta: dict[str, Any]) -> None:
-        task_id = meta["task_id"]
+        task_id, result = meta["task_id"], meta["result"]
         self._received.append(self._backend.get_key_for_task(task_id))
-        if len(self._received) >= _BATCH:
+        if len(self._received) >= _BATCH or len(self._pieces) >= _PIECES_KEPT:
             self._delete_received()
         chunk = self._sent.pop(task_id, None)
         if chunk is None:
             return  # cancelled, or a duplicate
-        if _cancelled(meta["result"]):  # this answer can overtake the store's reply to `_revoke`
+        if _cancelled(result):  # this answer can overtake the store's reply to `_revoke`
             chunk.cancel()
             return
         if chunk.claim:
             self._claims.append(calls.CLAIM + task_id)
         try:
-            values, errors = self._outcomes(chunk, meta)
+            if isinstance(result, Exception):
+                values, errors = chunk.failed(result)
+            elif meta["status"] != "SUCCESS":
+                values, errors = chunk.failed(self._failure(meta))
+            else:
+                outcome = outcomes.parsed(result)
+                self._processes[outcome["by"]] = time.monotonic()
+                if outcome.get("missing") and not chunk.is_resent:
+                    self._resend(chunk)
+                    return
+                values, errors = self._outcomes.read(chunk, outcome)
         except Exception as error:  # noqa: BLE001 - passed to the futures
             values, errors = chunk.failed(error)
         chunk.settle(values, errors)
 
-    def _outcomes(self, chunk: Chunk, meta: dict[str, Any]) -> Outcomes:
-        result = meta["result"]
-        if isinstance(result, Exception):
-            return chunk.failed(result)
-        if meta["status"] != "SUCCESS":
-            return chunk.failed(self._exception(result, meta.get("traceback")))
-        if isinstance(result, bytes):
-            text, attached = attachments.unpacked(result)
-            result = call_values.parse(text, attachments.Reader(attached))
-        elif isinstance(result, str):
-            result = call_values.parse(result)
-        self._processes[result["by"]] = time.monotonic()
-        if result.get("error"):
-            return chunk.failed(self._exception(result["error"], result["error"]["traceback"]))
-        self._compare_source(chunk.function, result.get("source", ""))
-        values = self.encoding.restore(result["values"])
-        self._work.measured(chunk.timed_as or chunk.function, len(values), result["seconds"])
-        errors = {
-            int(number): self._exception(error, error["traceback"])
-            for number, error in result["errors"].items()
-        }
-        return values, errors
+    def _resend(self, chunk: Chunk) -> None:
+        """Send ``chunk`` and its large arguments again. The store has lost one, so no call has run."""
+        self._uploads.lost(chunk.stored, chunk.sent_at)
+        chunk.start()  # its claim is taken
+        chunk.is_resent, chunk.claim = True, False
+        self._stage(chunk)
 
-    def _compare_source(self, function: str, deployed: str) -> None:
-        """Warn once if the caller has other source for the module of ``function`` than a worker."""
-        module = function.partition(":")[0]
-        compared = self._compared.setdefault(module, set())
-        if compared is None or not deployed or deployed in compared or call_values.has_sent_code(function):
-            return
-        compared.add(deployed)
-        if calls.source_digest(module) not in {"", deployed}:
-            self._compared[module] = None
-            warnings.warn(
-                f"the workers run another version of the module {module} than this program has, so {function}"
-                " may give other results there. Release the app, or use clusterkit dev",
-                RuntimeWarning,
-                stacklevel=1,
-            )
-
-    def _exception(self, stored: dict[str, Any], text: str | None) -> BaseException:
-        error: BaseException = self._backend.exception_to_python(stored)
-        if self.encoding is call_values.PICKLED and "pickled" in stored:
-            with contextlib.suppress(Exception):  # such as a class whose `__init__` needs more arguments
-                (error,) = self.encoding.restore(stored["pickled"])
-        if text:
-            error.__cause__ = RemoteTraceback(text)
+    def _failure(self, meta: dict[str, Any]) -> BaseException:
+        """Return the exception with which the task itself has failed."""
+        error: BaseException = self._backend.exception_to_python(meta["result"])
+        if meta.get("traceback"):
+            error.__cause__ = raised.RemoteTraceback(meta["traceback"])
         return error
 
     def _delete_received(self) -> None:
-        received, self._received = self._received, []
-        claims, self._claims = self._claims, []
-        # Separate commands: a producer's ACL allows each kind of key, but not both in one command.
-        for keys in filter(None, (received, claims)):
+        kinds = self._received, self._claims, self._pieces
+        self._received, self._claims, self._pieces = [], [], []
+        # Separate commands: a producer's ACL allows each kind of key, but not two in one command.
+        for keys in filter(None, kinds):
             with contextlib.suppress(*_STORE_ERRORS):
-                self._backend.fail_fast_client.delete(*keys)
+                large_values.delete(self._backend.fail_fast_client, keys)
 
 
 def _decode(data: bytes) -> dict[str, Any]:

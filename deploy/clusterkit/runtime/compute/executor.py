@@ -9,7 +9,8 @@ No speed-up changes what a call receives or returns:
   they are immutable. A call that has one of their objects as an argument is sent with its own copy of them.
 - Results that are numbers, strings or `None` are encoded together, after the last call. They cannot change.
 - `map` without `chunksize` encodes an item when it sends it, as `ProcessPoolExecutor` does.
-- Large arrays and pickles travel as raw bytes. Each array is decoded into memory of its own.
+- Large arrays and pickles travel as raw bytes. Each array is decoded into memory of its own, or is
+  mapped copy-on-write from its host's one copy.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ from collections import deque
 from concurrent.futures import CancelledError, Executor, Future
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
-from celery import Celery, uuid
+from celery import Celery, current_app, uuid
 from celery.local import maybe_evaluate
 
 from clusterkit.runtime import client
+from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compute import call_values, calls
-from clusterkit.runtime.compute.attachments import NOTHING, Encoded, joined
+from clusterkit.runtime.compute.attachments import NOTHING, Encoded, fitted, joined
 from clusterkit.runtime.compute.chunks import Chunk
 from clusterkit.runtime.compute.dispatch import Dispatcher
+from clusterkit.runtime.compute.inline import InlineDispatcher
 from clusterkit.runtime.errors import NotCallableError
 
 if TYPE_CHECKING:
@@ -201,7 +204,7 @@ class _Calls:
         """Remove up to `count` calls that fit in one message. Return their JSON and their number.
 
         Raises:
-            BadInputError: A call's arguments are not serializable, or are too large for a message.
+            BadInputError: A call's arguments are not serializable.
         """
         if not self._chunks:
             taken = self._items[self._next : self._next + count]
@@ -394,7 +397,8 @@ class ClusterExecutor(Executor):
     should be idempotent. After ten unsuccessful deliveries, a call fails with `BrokenExecutor`.
 
     Ctrl-C cancels the calls that have not started. Running calls are never interrupted. A `RuntimeWarning`
-    says if the workers have another version of a function's module than the caller.
+    says if the workers have another version of a function's module than the caller. A call's warnings are
+    raised again in the caller. Under the `task_queue` fixture, each call runs before `submit` returns.
 
     Args:
         max_workers: Ignored; accepted for compatibility. The inventory sets the number of processes.
@@ -413,9 +417,14 @@ class ClusterExecutor(Executor):
             raise TypeError("max_workers must be a number; pass the app as ClusterExecutor(app=...)")
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        self._app = client.connected(app)
+        is_tested = hasattr(app or current_app, "clusterkit_recorded")
+        self._app = app or internals.unwrap_proxy(current_app) if is_tested else client.connected(app)
         self._work, self._room = _Work(), calls.chunk_size(self._app)
-        self._dispatcher = Dispatcher(self._app, self._work, queue=queue)
+        self._dispatcher = (
+            InlineDispatcher(self._app, self._work)
+            if is_tested
+            else Dispatcher(self._app, self._work, queue=queue)
+        )
         self._encoding, self._scope = self._dispatcher.encoding, uuid()
         # The callback must not refer to self, or an unused executor would never be collected.
         weakref.finalize(self, self._dispatcher.close)
@@ -431,20 +440,20 @@ class ClusterExecutor(Executor):
 
         Raises:
             NotCallableError: Workers cannot import `fn` or are not allowed to call it.
-            BadInputError: The arguments would not arrive as they are, or are too large.
+            BadInputError: The arguments would not arrive as they are, or do not fit in the result store.
             RuntimeError: The executor was shut down.
         """
         fn, positional, keywords = _unwrapped(fn, args, kwargs)
         function, shared, common = self._prepared(fn, [], {})
         arguments = {"a": positional, "k": keywords} if keywords else positional
         call = calls.to_json([*calls.beside(shared, [arguments], self._encoding)], self._encoding)
-        calls.check_size(call)
+        self._dispatcher.check_room(max(common.size, call.size))
         future: CallFuture[T] = CallFuture()
         with self._work.lock:
             self._check_open()
             batches = self._work.batches
             last = batches[-1] if batches else None
-            if not isinstance(last, _Submitted) or last.function != function or last.common != common:
+            if not isinstance(last, _Submitted) or last.function != function or last.common[:2] != common[:2]:
                 last = _Submitted(function, self._room, common, self._scope)
                 self._add(last)
             last.waiting.append((call, future))
@@ -488,9 +497,11 @@ class ClusterExecutor(Executor):
         items = calls.beside(shared, arguments, encoding, flat=flat)
         if chunksize is None:
             listed, chunks = list(items), []
-            calls.check_json(listed, encoding)
+            largest = calls.check_json(listed, encoding)
         else:
             listed, chunks = [], list(_chunks(items, chunksize, self._room, encoding))
+            largest = max((encoded.size for encoded, _ in chunks), default=0)
+        self._dispatcher.check_room(max(common.size, largest))
         left = _Calls(listed, chunks, flat=flat, room=self._room, encoding=encoding)
         batch = _Mapped(function, left, chunksize, common)
         with self._work.lock:
@@ -529,7 +540,7 @@ class ClusterExecutor(Executor):
 
     def _add(self, batch: _Batch) -> None:
         if self._encoding is call_values.PICKLED:  # all lambdas have the same name
-            batch.timed_as = f"{batch.function} {hash(batch.common)}"
+            batch.timed_as = f"{batch.function} {hash(batch.common[:2])}"
         self._work.batches.append(batch)
 
     def _prepared(self, fn: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, list[Any], Encoded]:
@@ -542,8 +553,7 @@ class ClusterExecutor(Executor):
         common = (
             calls.to_json(shared, self._encoding, together=True) if is_pickled or args or kwargs else NOTHING
         )
-        calls.check_size(common)
-        return function, shared, common
+        return function, shared, fitted(common, self._room)
 
     def _name_of(self, fn: Any) -> str:
         try:

@@ -41,8 +41,9 @@ PRIORITY: Final = "clusterkit-failure-priority"
 CALL_ENCODING: Final = "clusterkit-call-encoding"
 #: On an executor's calls: an id under which the sender can cancel many messages at once.
 CALL_SCOPE: Final = "clusterkit-call-scope"
-#: On an executor's calls: true if the sender can decode a result that refers to one object twice.
-CALL_REFERENCES: Final = "clusterkit-call-references"
+#: On an executor's calls: the prefix of the keys of their large values. A sender without it is from 1.0.0rc4
+#: or earlier, and can decode neither those, nor warnings, nor a result that refers to one object twice.
+CALL_FOLDER: Final = "clusterkit-call-folder"
 #: The only header of a message whose headers could not be decoded: the error.
 UNREADABLE: Final = "clusterkit-unreadable"
 
@@ -67,7 +68,7 @@ Headers = TypedDict(
         "clusterkit-failure-priority": int,
         "clusterkit-call-encoding": str,
         "clusterkit-call-scope": str,
-        "clusterkit-call-references": bool,
+        "clusterkit-call-folder": str,
         "clusterkit-unreadable": str,
         "expires": None,  # Celery's header, which clusterkit only clears
     },

@@ -39,8 +39,10 @@ def describe(value: Any) -> dict[str, Any]:
     numpy = sys.modules["numpy"]
     is_scalar = type(value) is value.dtype.type
     if not is_scalar and type(value) is not numpy.ndarray:
-        how = "its method filled()" if hasattr(value, "mask") else "numpy.asarray()"
-        raise TypeError(f"a {type(value).__name__} would lose its type; convert it with {how}")
+        how = (
+            "send its data and its mask apart" if hasattr(value, "mask") else "convert it with numpy.array()"
+        )
+        raise TypeError(f"a {type(value).__name__} would lose its type; {how}")
     return {
         "dtype": _type_text(value.dtype),
         "shape": None if is_scalar else list(value.shape),
@@ -48,16 +50,20 @@ def describe(value: Any) -> dict[str, Any]:
     }
 
 
-def encode(value: Any, form: Callable[[bytes], Any] | None = None) -> dict[str, Any]:
+def encode(value: Any, form: Callable[[bytes | memoryview], Any] | None = None) -> dict[str, Any]:
     """Return the JSON form of a NumPy array or scalar. Raise the same error as `describe`.
 
-    ``form`` returns what stands for the bytes, in place of Base64.
+    ``form`` returns what stands for the bytes, in place of Base64. They may be the array's own memory.
     """
     fields = describe(value)
     if value.dtype.names:  # a view of some columns still has the others' bytes, as padding
         whole, value = value, sys.modules["numpy"].zeros(value.shape, value.dtype)
         _copy_fields(whole, value)
-    data = value.tobytes(fields["order"])[: value.nbytes]  # NumPy pads an empty string
+    data: bytes | memoryview
+    if value.ndim and value.nbytes:
+        data = memoryview(value.ravel(fields["order"]).view("u1"))
+    else:
+        data = value.tobytes()[: value.nbytes]  # NumPy pads an empty string
     return {**fields, "data": form(data) if form else binascii.b2a_base64(data, newline=False).decode()}
 
 
@@ -70,7 +76,9 @@ def _copy_fields(source: Any, target: Any) -> None:
 
 
 def decode(fields: Any) -> Any:
-    """Reverse `encode`. The field `data` may also be a `memoryview`. An array is writable.
+    """Reverse `encode`. An array is writable.
+
+    The field `data` may also be a `memoryview`, or a function that returns one for the array to keep.
 
     Raises:
         ValueError: ``fields`` is malformed, or describes an array of Python objects.
@@ -79,7 +87,10 @@ def decode(fields: Any) -> Any:
     numpy = importlib.import_module("numpy")
     try:
         dtype, shape, data = _type_of(fields["dtype"]), fields["shape"], fields["data"]
-        data = bytearray(data if isinstance(data, memoryview) else binascii.a2b_base64(data))
+        if callable(data):
+            data = data()
+        else:
+            data = bytearray(data if isinstance(data, memoryview) else binascii.a2b_base64(data))
         if math.prod(map(int, shape or ())) * dtype.itemsize != len(data):
             raise ValueError(f"{len(data)} bytes do not fit a NumPy array of {dtype} with the shape {shape}")
         if dtype.names:  # the cached type would show one array's renamed fields in all others

@@ -31,6 +31,8 @@ _LONGEST_HEADER: Final = 32_768
 _ANY: Final = "(*args, **kwargs)"
 #: The prefixes of the built-in tasks, and of the modules whose wrappers pass the arguments on unchanged.
 _BUILT_IN: Final = ("celery.", "clusterkit.")
+#: The executor's task. Its message has a keyword only if the previous release's workers must defer it.
+_CALL: Final = "clusterkit.call"
 #: The methods of a task class that can change the arguments of a call.
 _HOOKS: Final = ("__call__", "apply_async", "before_start")
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -41,11 +43,15 @@ def of_message(
     tasks: Mapping[str, Any], name: str, body: Any, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the parameters of the tasks that a message calls: those in ``tasks``, or else ``inherited``."""
-    names = dict.fromkeys(step.name for step in workflow.steps(name, body))
+    names = dict.fromkeys(
+        step.name
+        for step in workflow.steps(name, body)
+        if not step.name.startswith(_BUILT_IN) or (step.name == _CALL and step.kwargs)
+    )
     return {
         name: of_task(tasks[name])[0] if name in tasks else inherited[name]
         for name in names
-        if (name in tasks or name in inherited) and not name.startswith(_BUILT_IN)
+        if name in tasks or name in inherited
     }
 
 

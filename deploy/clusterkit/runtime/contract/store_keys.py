@@ -66,6 +66,8 @@ REPLICATED: Final = _local("clusterkit:moved")
 WRITE_TEST: Final = _local("clusterkit:trial")
 #: Prefix of the records of named jobs (`job_records`).
 JOBS: Final = _with_messages("clusterkit:jobs:")
+#: Prefix of the executor's large values (`compute.large_values`). The name of the store's user follows.
+VALUES: Final = _with_messages("clusterkit:values:")
 #: Prefix of the schedule's keys (`schedule_keys`). `ops.operations.schedule` moves and restores the entries.
 SCHEDULE: Final = _key("clusterkit:redbeat:", moves=True, is_backed_up=True)
 #: What each deployment expects to run (`counters.Expected`).

@@ -19,6 +19,7 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker import state
 
+import clusterkit.runtime.worker.node.cached_values
 import clusterkit.runtime.worker.node.commands  # registers control commands
 import clusterkit.runtime.worker.node.garbage  # noqa: F401 - connects a receiver
 from clusterkit.runtime.compat import versions

@@ -1,6 +1,8 @@
 """Times a map on `ClusterExecutor` or on Dask, and prints the result as JSON.
 
-python -m benchwork.numeric cluster|dask PROCESSES COUNT LOOPS BYTES     BYTES 0: numbers instead of arrays
+python -m benchwork.numeric cluster|dask PROCESSES COUNT LOOPS BYTES SHARED
+
+BYTES is the size of each call's array, and SHARED that of one array for all calls. 0 means none.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import logging
 import sys
 import time
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -40,20 +42,34 @@ def dask(count: int) -> Iterator[Executor]:
         yield client.get_executor(pure=False)
 
 
+def _map_with_table(executor: Any, loops: int, table: Any, items: list[Any]) -> list[Any]:
+    if client := getattr(executor, "_client", None):
+        scattered = client.scatter(table, broadcast=True)
+        count = len(items)
+        return client.gather(
+            client.map(work.looked_up, [loops] * count, [scattered] * count, items, pure=False)
+        )
+    return list(executor.map(functools.partial(work.looked_up, loops, table), items))
+
+
 def main() -> None:
     """Run the calls that the command line specifies."""
     name, *rest = sys.argv[1:]
-    processes, count, loops, size = map(int, rest)
+    processes, count, loops, size, shared = map(int, rest)
     random = np.random.default_rng(0)
     items = [random.random(size // 8) if size else number for number in range(count)]
     function = functools.partial(work.spun, loops) if loops else work.following
     with {"cluster": cluster, "dask": dask}[name](processes) as executor:
         list(executor.map(function, items[: max(count // 20, 4 * processes)]))
+        table = np.random.default_rng().random(shared // 8)  # unseeded, so that no host has it yet
         turn.wait()
         started = time.perf_counter()
-        results = list(executor.map(function, items))
+        results = (
+            _map_with_table(executor, loops, table, items) if shared else list(executor.map(function, items))
+        )
         seconds = time.perf_counter() - started
-        right = np.array_equal(results, np.add(items, 1))
+        expected = [work.looked_up(0, table, item) for item in items] if shared else np.add(items, 1)
+        right = np.array_equal(results, expected)
         print(json.dumps({"seconds": seconds, "right": right}), flush=True)  # noqa: T201
         sys.stdin.readline()  # the benchmark measures the processes before they exit
 

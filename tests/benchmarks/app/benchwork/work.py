@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from benchwork import marks
 
@@ -26,6 +26,12 @@ def spin(loops: int) -> int:
 def following(number: int) -> int:
     """Return the next number: the least that a function that is mapped can do."""
     return number + 1
+
+
+def looked_up(loops: int, table: Any, number: int) -> Any:
+    """Return an item of ``table``, after some work."""
+    spin(loops)
+    return table[number * 50_000 % len(table)]
 
 
 def spun(loops: int, number: int) -> int:

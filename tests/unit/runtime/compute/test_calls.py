@@ -26,7 +26,7 @@ from tasks.compute import fibonacci, tile_pixels
 
 def run(*args: Any, **options: Any) -> dict[str, Any]:
     """Return the outcome that a worker publishes."""
-    return json.loads(calls._encoded(calls._run(*args, **options)).text)
+    return json.loads(calls.as_json(calls.run(*args, **options)).text)
 
 
 def test_functions_and_tasks_are_named_by_module_and_name() -> None:
@@ -134,7 +134,7 @@ def test_an_unserializable_value_fails_only_its_own_call() -> None:
     assert "convert a set with list()" in outcome["errors"]["0"]["exc_message"][0]
 
 
-def test_an_oversized_value_fails_only_its_own_call() -> None:
+def test_a_value_that_an_older_sender_cannot_fetch_fails_only_its_own_call() -> None:
     app = configure(Celery("unit", set_as_current=False))
     app.conf.clusterkit_callables = ["builtins"]
     published = run(app, "builtins:format", [["", str(MAX_MESSAGE_SIZE)], ["small"]], stop=False)
@@ -153,7 +153,7 @@ def test_a_result_has_references_only_for_a_sender_that_decodes_them(monkeypatch
     monkeypatch.setattr(calls, "resolve", lambda *_: lambda: [[1]] * 2)
     app = Celery("unit", set_as_current=False)
     assert run(app, "m:f", "[[]]", stop=False, encoding="exact")["values"] == [[[1], [1]]]
-    outcome = calls._run(app, "m:f", "[[]]", stop=False, encoding="exact", references=True)
+    outcome = calls.run(app, "m:f", "[[]]", stop=False, encoding="exact", references=True)
     [[first, second]] = call_values.parse(outcome["values"].text)
     assert first is second
 
@@ -237,7 +237,7 @@ def test_a_worker_reads_the_values_that_were_sent() -> None:
         datetime(2026, 2, 28, 1, 2, 3, tzinfo=UTC),
         {"a": [1, (2, 3)], 5: UUID(int=7)},
     ]
-    [((text, _), count)] = calls.chunks(values)
+    [((text, _, _), count)] = calls.chunks(values)
     message = json.loads(json.dumps([["m:f", text], {}, {}]))
     assert count == len(values)
     assert call_values.parse(message[0][1]) == values
@@ -298,10 +298,3 @@ def test_splits_calls_that_exceed_one_message() -> None:
     assert [item for text, _ in found for item in json.loads(text)] == items
     assert [count for text, count in found if len(text) > calls.CHUNK_SIZE] == [1]
     assert len(found) < 15
-
-
-def test_refuses_a_call_that_exceeds_the_message_limit() -> None:
-    with pytest.raises(BadInputError, match=r"15\.0 MiB; the limit is 15"):
-        list(calls.chunks(["x" * calls.CALL_SIZE]))
-    with pytest.raises(BadInputError, match="MiB"):
-        calls.check_size(calls.to_json(['"' * (calls.CALL_SIZE // 2)]))

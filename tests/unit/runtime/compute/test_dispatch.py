@@ -28,7 +28,7 @@ from clusterkit.runtime.compute.dispatch import Dispatcher
 from clusterkit.runtime.compute.executor import CallFuture, _Submitted, _Work
 from clusterkit.runtime.configuration import configure, protect
 from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
-from clusterkit.runtime.errors import BadInputError, MessageTooLargeError
+from clusterkit.runtime.errors import BadInputError
 
 
 class Store:
@@ -68,6 +68,11 @@ def chunk(items: list[Any], settled: Settled) -> Chunk:
     return Chunk(
         "m:f", calls.to_json(items), len(items), lambda values, errors: settled.append((values, errors))
     )
+
+
+def send(dispatcher: Dispatcher, calls: Chunk) -> None:
+    dispatcher._sent["id"] = calls
+    dispatcher._dispatch("id", calls)
 
 
 def single_call() -> Chunk:
@@ -119,7 +124,8 @@ def test_malformed_result_fails_only_its_chunk(dispatcher: Dispatcher) -> None:
 def test_error_before_sending_fails_the_chunk(dispatcher: Dispatcher) -> None:
     settled: Settled = []
     dispatcher._app.conf.task_always_eager = True
-    dispatcher._publish(dispatcher._dispatch, chunk([[1]], settled))
+    dispatcher._stage(chunk([[1]], settled))
+    dispatcher._send()
     assert isinstance(settled[0][1][0], BadInputError)
     assert not dispatcher._sent
 
@@ -188,11 +194,11 @@ def test_call_is_not_sent_while_it_is_being_cancelled(
 ) -> None:
     call, cancel = single_call(), Future.cancel
     dispatcher._pipeline = pipeline = Mock()
-    dispatcher._makers["m:f", "", "json"] = Mock()
+    dispatcher._makers["m:f", "", "json", False] = Mock()
 
     def interrupted(future: Future[Any]) -> bool:
         monkeypatch.setattr(Future, "cancel", cancel)
-        dispatcher._dispatch(call)
+        send(dispatcher, call)
         return cancel(future)
 
     monkeypatch.setattr(Future, "cancel", interrupted)
@@ -280,7 +286,7 @@ def test_cancelling_all_includes_the_call_that_the_thread_is_about_to_send(dispa
     call = single_call()
     dispatcher._pipeline = pipeline = Mock()
     dispatcher.cancel_all()
-    dispatcher._dispatch(call)
+    send(dispatcher, call)
     pipeline.send.assert_not_called()
     assert call.future.cancelled()
 
@@ -289,7 +295,7 @@ def test_a_caller_that_sent_json_unpickles_no_result(dispatcher: Dispatcher) -> 
     pickled = json.loads(call_values.PICKLED.dumps([LookupError()]))
     error = {"exc_module": "builtins", "exc_type": "OSError", "exc_message": [], "traceback": ""}
     result = {"values": pickled, "errors": {"0": error | {"pickled": pickled}}, "seconds": 1, "by": "n"}
-    values, errors = dispatcher._outcomes(chunk([[1]], []), {"status": "SUCCESS", "result": result})
+    values, errors = dispatcher._outcomes.read(chunk([[1]], []), result)
     assert (values, type(errors[0])) == (pickled, OSError)
 
 
@@ -298,7 +304,7 @@ ARRAY = np.arange(2**12)
 
 def sent_body(dispatcher: Dispatcher) -> bytes:
     dispatcher._pipeline = pipeline = Mock()
-    dispatcher._dispatch(chunk([[ARRAY]], []))
+    send(dispatcher, chunk([[ARRAY]], []))
     return pipeline.send.call_args.args[0].body
 
 
@@ -325,7 +331,7 @@ def test_the_apps_own_json_serializer_gets_the_attachments(
 def stored_with_attachment(dispatcher: Dispatcher, task_id: str) -> dict[bytes, bytes]:
     """Announce a result that has `ARRAY`, and return what the worker has stored beside it."""
     worker, fields = Mock(), {"errors": {}, "seconds": 0.1, "by": "node/1"}
-    calls._publish(worker, {}, calls._encoded({"values": calls.to_json([ARRAY]), **fields}), "channel")
+    calls._publish(worker, {}, calls.as_json({"values": calls.to_json([ARRAY]), **fields}), "channel")
     _, text, _, beside = worker.publish_result.call_args.args
     dispatcher._take(f'{{"status": "SUCCESS", "task_id": "{task_id}", "result": {text}}}'.encode())
     return {dispatcher._backend.get_key_for_task(name): value for name, value in beside.items()}
@@ -348,14 +354,6 @@ def test_attachments_are_fetched_after_an_outage_and_then_deleted(dispatcher: Di
         {*unwanted, b"celery-task-meta-cancelled"},
         {*whole, *expired, b"celery-task-meta-whole", b"celery-task-meta-expired"},
     ]
-
-
-def test_a_long_text_that_exceeds_the_limit_is_not_sent(dispatcher: Dispatcher) -> None:
-    settled: Settled = []
-    dispatcher._pipeline = pipeline = Mock()
-    dispatcher._dispatch(chunk([["x" * 2**24]], settled))
-    assert isinstance(settled[0][1][0], MessageTooLargeError)
-    pipeline.send.assert_not_called()
 
 
 def test_worker_process_expires_after_a_minute_without_results(dispatcher: Dispatcher) -> None:

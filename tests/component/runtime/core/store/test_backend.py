@@ -35,6 +35,7 @@ from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.results import parent_checks, result_consumer
+from clusterkit.runtime.compute import large_values
 from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
@@ -411,6 +412,17 @@ def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:
     assert flower.info("memory", "replication")["connected_slaves"] == 0
     with pytest.raises(NotAllowedError):
         node_reports.write(flower, "io@h1", report)
+
+
+def test_a_producer_can_neither_read_nor_change_anothers_large_value(store: Store) -> None:
+    own, other = (store.app(f"producer-{name}").backend.client for name in ("app", "owner"))
+    key = f"{large_values.new_folder('producer-app')}digest:0"
+    own.set(key, b"piece", ex=60)
+    for command in (("SET", key, "x"), ("DEL", key), ("EXPIRE", key, 1), ("GET", key)):
+        with pytest.raises(NotAllowedError):
+            run(other, *command)
+    assert store.app("worker").backend.client.get(key) == b"piece"
+    assert own.delete(key)
 
 
 def test_rate_limit_is_shared_and_falls_back_to_local(store: Store) -> None:
