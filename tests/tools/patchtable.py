@@ -13,7 +13,8 @@ _HEADER = """\
 
 This page lists clusterkit's monkey patches and [extensions](#extensions), for maintainers. A process fails at
 start-up if a library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only
-the app launcher. "Producer" includes workers; "consumer" excludes stock workers.
+the app launcher and an "export", which is a program with `celery.env`. "Producer" includes workers;
+"consumer" excludes stock workers.
 
 A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned versions and run
 `make upstream`: it fails once the bug is fixed. Delete a patch when no supported version needs it.
@@ -28,25 +29,6 @@ A script in `tests/upstream/` shows a bug without clusterkit. Raise its pinned v
 """
 #: The patches that cannot use the registry. `test_workarounds.py` looks for any that are missing here.
 OTHERS = """
-## In a program that uses `celery.env`
-
-The [exported loader](howto/producers.md) patches the program's own process, such as your web server. If a
-target is missing or has other leading parameters, it patches nothing, and raises an error that names the
-target (`test_the_loader_refuses_a_library_whose_target_has_changed`).
-
-| Target | Purpose |
-| --- | --- |
-| `Router.route` | Use the deployed release's routes, refuse unknown queues, and publish as mandatory. |
-| `AMQP.Queues` | Use the cluster's queues instead of `task_queues`. |
-| `AMQP._create_task_sender` | Describe the task's parameters in a header, and apply `priority_order`. |
-| `base.calculate_routing_key` | Round a delay up to 1 s, and refuse one over 8.5 years. From Celery 5.5 on. |
-| `Control.broadcast` | Send revokes and inspections without access to the control exchange. |
-| `AMQP.Producer`, `ProducerPool.Producer` | Give each publish to the cluster the library's deadline. |
-| `Channel.prepare_message` | Carry a call's custom options in a header, and refuse an oversized message. |
-| `Channel.queue_declare` | Declare the cluster's queues passively, as the producer's permissions require. |
-| `channel.error_for_code` | Name the inventory key that grants a refused queue. |
-| `Celery.redbeat_redis` | Make a change of a RedBeat entry wait for the store's replicas. |
-
 ## In a node whose tasks are greenlets or coroutines
 
 | Target | Purpose |

@@ -65,8 +65,6 @@ __all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "pause_of", "queu
 POLL_INTERVAL = 0.1
 #: Seconds between checks for a failed task that precedes a group in a chain.
 _PREDECESSOR_INTERVAL = 1.0
-#: Seconds to wait for a server when connecting.
-_TIMEOUT = 5.0
 #: Seconds for the TCP handshake that tells a missing route from a failed server.
 _ROUTE_TIMEOUT = 1.0
 
@@ -115,7 +113,7 @@ def connect(
     """
     if isinstance(app, str):
         raise TypeError(f"connect() takes a Celery app first; did you mean connect(cluster={app!r})?")
-    named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE) or _exported_file())
+    named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE) or apps.exported_file())
     file = ClusterFile.load(named or find_file(cluster or os.environ.get("CLUSTER") or DEFAULT_CLUSTER))
     if app:
         _check_tasks(app, file)
@@ -123,19 +121,9 @@ def connect(
     join(app if is_configured(app) else configure(app), file)
     app.set_current()
     app.set_default()
-    return _reached(app, file, timeout)
-
-
-def _reached(app: Celery, file: ClusterFile, timeout: float) -> Celery:
     connect_broker(app, file, timeout).release()
     _check_result_store(file, timeout)
     return app
-
-
-def _exported_file() -> Path | None:
-    """Return the cluster file of the export whose `celery.env` this process has."""
-    folder = apps.export_folder()
-    return folder and folder / "cluster.json"
 
 
 def connected(app: Celery | None) -> Celery:
@@ -145,11 +133,10 @@ def connected(app: Celery | None) -> Celery:
         BadInputError: `app` is not connected to a cluster.
     """
     own: Celery = app or internals.unwrap_proxy(current_app)
-    if apps.has_exported_loader(own):  # the program's app stays as it is, and stays the current one
-        file = ClusterFile.load(os.environ.get(CONFIG_VARIABLE) or str(_exported_file()))
-        return _reached(join(configure(ScriptApp("client", set_as_current=False)), file), file, _TIMEOUT)
     if backend.store_of(own):
         return own
+    if apps.has_exported_loader(own):  # an export of 1.0.0rc4 or earlier
+        return configure(own)
     if app is None:
         return connect()
     raise BadInputError(

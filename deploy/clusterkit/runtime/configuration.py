@@ -15,7 +15,7 @@ from celery import bootsteps
 
 from clusterkit.runtime.compat import registry, versions
 from clusterkit.runtime.compat.amqp import dead_peers
-from clusterkit.runtime.compat.app import apps
+from clusterkit.runtime.compat.app import apps, refusals
 from clusterkit.runtime.compat.registry import Role
 from clusterkit.runtime.compat.worker import async_tasks
 from clusterkit.runtime.compute import calls
@@ -77,8 +77,9 @@ def configure(app: Celery) -> Celery:
     The cluster's services and hooks do this automatically; call it in your own programs that submit tasks.
     Call it after the app's configuration, because a later assignment to ``app.conf`` can replace a setting
     that prevents task loss. It may be called again. If ``$CLUSTERKIT_CONFIG`` names a cluster file (addresses
-    and credentials), the app connects to that cluster. If the variable is unset, as in tests, the app only
-    gains clusterkit's built-in tasks and keeps Celery's settings, routing and worker.
+    and credentials), the app connects to that cluster, and otherwise to that of the program's `celery.env`.
+    Without either, as in tests, the app only gains clusterkit's built-in tasks and keeps Celery's settings,
+    routing and worker.
 
     Raises:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
@@ -106,7 +107,7 @@ def attach(app: Celery, *, with_drills: bool = False) -> Celery:
         # Celery makes the app current only in the thread that created it. In other threads, such as a web
         # server's, a @shared_task would be sent to a broker on localhost.
         app.set_default()
-    path = os.environ.get(CONFIG_VARIABLE)
+    path = os.environ.get(CONFIG_VARIABLE) or apps.exported_file()
     if path:
         cluster = ClusterFile.load(path)
         join(app, cluster if with_drills else replace(cluster, drills=False))
@@ -118,16 +119,17 @@ def is_configured(app: Celery) -> bool:
     return hasattr(app, "clusterkit_assigned")
 
 
-def protect(app: Celery) -> Celery:
+def protect(app: Celery, *, only_sends: bool = False) -> Celery:
     """Apply the Celery settings, classes and patches that prevent task loss to ``app``, and return ``app``.
 
     The settings require a cluster's RabbitMQ topology and result store. If the user's code has changed a
-    setting since `configure` was called, the user's value is kept.
+    setting since `configure` was called, the user's value is kept. ``only_sends`` is true for a producer.
     """
     versions.require_eager_imports()
     registry.apply(Role.PRODUCER)
     app.steps["worker"].update((PatchStep, AsyncStep))
-    apps.replace(app, "amqp", DegradedAMQP if versions.DEGRADED else AMQP)
+    is_tested = versions.CAN_PUBLISH if only_sends else not versions.DEGRADED
+    apps.replace(app, "amqp", AMQP if is_tested else DegradedAMQP)
     apps.replace(app, "control", Control)
     app.clusterkit_send_group = groups.send  # type: ignore[attr-defined, unused-ignore]
     now = apps.assigned(app)
@@ -165,21 +167,17 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
 
     ``cluster`` holds the addresses, credentials and options, as loaded from the cluster's connection file.
     """
-    apps.ignore_export(app)
-    _connect(protect(app), cluster)
+    if is_exported := apps.has_exported_loader(app):
+        apps.dismiss_exported_loader(app)
+    _connect(protect(app, only_sends=bool(cluster.producer)), cluster)
+    if is_exported and not _is_tool(app, cluster):
+        apps.pin(app)
     if not cluster.producer:  # services and the operator's command may compute due times
         registry.apply(Role.SCHEDULER)
     may_keep = cluster.serializers or cluster.app_backend or cluster.role in {"worker", "scheduler"}
     if may_keep and not _is_tool(app, cluster):
         apps.derive(app, lambda: _kept(apps.own(app), cluster))
-    if not _is_tool(app, cluster):
-        versions.warn_if_untested()
-    if versions.DEGRADED and cluster.priority_order == "redis":
-        warnings.warn(
-            f"`priority_order: redis` needs {describe_tested()}, so the tasks that this process sends run in"
-            " RabbitMQ's order: the highest number first",
-            stacklevel=2,
-        )
+    _warn_if_untested(app, cluster)
     if cluster.force_acks_late:
         app.steps["worker"].add(LateAckStep)
     if cluster.drills:  # the task lets any producer kill worker processes
@@ -189,6 +187,19 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
         stock.undo(app, cluster, NO_LOSS)
         apps.renew_tasks(app, NO_LOSS)
     return app
+
+
+def _warn_if_untested(app: Celery, cluster: ClusterFile) -> None:
+    if versions.DEGRADED and issubclass(app.amqp_cls, AMQP):  # type: ignore[arg-type, unused-ignore]
+        return
+    if not _is_tool(app, cluster):
+        versions.warn_if_untested()
+    if versions.DEGRADED and cluster.priority_order == "redis":
+        warnings.warn(
+            f"`priority_order: redis` needs {describe_tested()}, so the tasks that this process sends run in"
+            " RabbitMQ's order: the highest number first",
+            stacklevel=3,
+        )
 
 
 def set_publish_deadline(app: Celery, seconds: float) -> None:
@@ -245,6 +256,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
             # Shown in RabbitMQ's list of connections.
             "client_properties": {"connection_name": f"{service}@{socket.gethostname()}"},
             notices.OPTION: notices.TRUSTED_EXCHANGE if is_trusted else notices.EXCHANGE,
+            **({refusals.PASSIVE_QUEUES: cluster.queues} if cluster.producer else {}),
         },
         task_send_sent_event=False,  # `announcer` sends that event
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,

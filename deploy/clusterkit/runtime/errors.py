@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from kombu.exceptions import EncodeError, OperationalError
 
-if TYPE_CHECKING:  # an export for stock Celery has only this module
+if TYPE_CHECKING:
     from clusterkit.runtime.remedies import Remedy
 
 __all__ = [
@@ -31,9 +31,8 @@ __all__ = [
     "WaitTimeoutError",
 ]
 
-#: False where only the library is installed, such as on a web server or a worker host, and in the copy
-#: of this module in an export for stock Celery.
-IN_CHECKOUT = __package__ == "clusterkit.runtime" and find_spec("clusterkit.ops") is not None
+#: False where only the library is installed, such as on a web server or a worker host.
+IN_CHECKOUT = find_spec("clusterkit.ops") is not None
 
 
 class ClusterkitError(Exception):
@@ -55,7 +54,7 @@ class ClusterkitError(Exception):
             next_step += " (an operator runs clusterkit on the control machine)"
         self.next_step = next_step
         if next_step:
-            self.__notes__ = [f"next: {self.next_step}"]  # an export's Python may lack `add_note`
+            self.add_note(f"next: {self.next_step}")
 
 
 class BadInputError(ClusterkitError):

@@ -17,7 +17,6 @@ import pytest
 from celery import chord, group
 from kombu import Connection
 
-from clusterkit.ops.config import plain_celery
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
@@ -32,6 +31,7 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
 from tests.support.inputs import task_events
+from tests.support.stock import stockcelery
 
 pytestmark = [pytest.mark.alone, pytest.mark.gate]
 LIVE = everypool.LIVE
@@ -109,13 +109,9 @@ send("at-exit")
 def run_script(live: LiveCluster, folder: Path, sender: str) -> None:
     variables = {CONFIG_VARIABLE: str(live.model.state_dir / "client.json")}
     if sender == "celery.env":
-        texts = plain_celery.texts(live.model.all_producers[0], live.file("producer"), str(folder))
-        for name, text in texts.items():
-            (folder / name).parent.mkdir(exist_ok=True)
-            (folder / name).write_text(text)
-        variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
+        variables = stockcelery.export(live.model.all_producers[0], live.file("producer"), folder)
     # A busy machine may take longer than a real exit may.
-    package = "cluster_celery" if sender == "celery.env" else "clusterkit.runtime.compat.monitoring"
+    package = "clusterkit.runtime.compat.monitoring"
     patient = f"from {package} import announcer; announcer._FINISH_TIMEOUT = {WAIT_TIMEOUT}"
     command = [sys.executable, "-c", patient + SCRIPT]
     subprocess.run(command, env=ENVIRONMENT | variables, check=True, timeout=WAIT_TIMEOUT)

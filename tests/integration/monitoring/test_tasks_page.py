@@ -26,13 +26,13 @@ from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.writer import Writer
-from tests.component.ops.config.test_plain_celery import export
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.inputs.task_events import run
 from tests.support.servers.ports import free_ports
 from tests.support.stock import stockcelery
+from tests.support.stock.stockcelery import export
 
 pytestmark = pytest.mark.live_services("worker-default", "flower")
 ECHO = "tasks.probes.echo"

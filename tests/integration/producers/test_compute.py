@@ -28,9 +28,7 @@ from celery import Celery, chord
 from celery.exceptions import SoftTimeLimitExceeded
 from joblib.externals import loky
 
-from clusterkit.ops.config import plain_celery
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.ops.operations.access import producers
 from clusterkit.ops.remote import session
 from clusterkit.runtime.compute import attachments, calls, host_cache
 from clusterkit.runtime.configuration import configure, join
@@ -46,6 +44,7 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, printed_lines
 from tests.support.lab.labcluster import MEASUREMENTS
+from tests.support.stock import stockcelery
 
 pytestmark = pytest.mark.live_services()
 #: The calls of a map of `computeapp.held` over a range from 0 that start before it is released. The first
@@ -259,9 +258,7 @@ def test_works_with_celery_env_and_run(
             ENVIRONMENT,
         )
     else:
-        texts = plain_celery.texts(Producer(name="client"), file, str(tmp_path))
-        producers.write_texts(tmp_path, texts | producers.connection_texts(file))
-        variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
+        variables = stockcelery.export(Producer(name="client"), file, tmp_path)
     assert printed_lines(command, variables, ROOT if way == "run" else tmp_path) == ["{1: (2,)}"] * 5
 
 

@@ -19,13 +19,14 @@ from tests.support.harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalClu
 pytestmark = pytest.mark.gate
 #: Connects through a tap, and then runs each statement that it reads.
 PROGRAM = """
-import os, sys
-sys.modules["clusterkit"] = None
+import sys
 from celery import Celery
 from kombu.exceptions import EncodeError, OperationalError
 
-os.environ["CELERY_BROKER_WRITE_URL"] = os.environ["CELERY_BROKER_URL"].replace(*sys.argv[1:3])
 app = Celery()
+app.conf.timezone
+# An ordinary assignment would have no effect.
+app.conf.changes["broker_url"] = app.conf.broker_url.replace(*sys.argv[1:3])
 
 @app.task(name="tasks.probes.echo", ignore_result=True)
 def echo(value): ...

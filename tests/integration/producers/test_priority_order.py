@@ -11,7 +11,6 @@ import pytest
 from celery import Celery
 from celery.beat import ScheduleEntry, Scheduler
 
-from clusterkit.ops.config import plain_celery
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.queues import dead_letters
@@ -44,13 +43,6 @@ app.send_task("by name", queue="io")
 def default(): ...
 
 default.apply_async(queue="io")
-"""
-WITHOUT_LOADER = """
-import warnings
-
-with warnings.catch_warnings(record=True) as caught:
-    import cluster_celery.settings
-print(*(warning.message for warning in caught))
 """
 
 
@@ -112,14 +104,9 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
         scheduler.connection.release()
     assert parked(cluster, 1) == {"periodic": (6, 3)}
 
-    for name, text in plain_celery.texts(
-        Producer(name="web"), cluster.file("producer"), str(tmp_path)
-    ).items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
+    stockcelery.export(Producer(name="web"), cluster.file("producer"), tmp_path)
     stockcelery.run(EXPORTED, tmp_path)
     assert parked(cluster, 3) == {"urgent": (2, 7), "by name": (0, 9), "default": (5, 4)}
-    assert "needs the CELERY_LOADER" in stockcelery.run(WITHOUT_LOADER, tmp_path, variables=False)[0]
 
 
 @pytest.mark.gate

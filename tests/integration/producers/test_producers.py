@@ -159,7 +159,7 @@ print(result.get(), keys[0][-7:], result.queue)
 try:
     echo.apply_async([4], queue="nowhere")
 except KeyError as error:
-    print(str(error).partition(";")[0])
+    print(str(error).partition(".")[0])
 """
 WITH_MODULE = """
 from celery import Celery, signals
@@ -179,14 +179,14 @@ def folder(elsewhere: Machine) -> Path:
 
 @pytest.mark.gate
 def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(folder: Path) -> None:
-    for name in ("celery.env", "cluster_celery/settings.py"):
+    for name in ("celery.env", "cluster.json"):
         assert (folder / name).stat().st_mode & 0o777 == 0o600
     delayed = "55 0.1.cpu cpu"  # the routing key shows that the task waited in the broker
     assert stockcelery.run(UNCHANGED, folder) == [
         *["1 io True"] * 4,
         "[2, 3]",
         delayed,
-        "queue 'nowhere' is not among this program's configured queues (default, cpu, io)",
+        "producer 'web' may not send to queue 'nowhere'",
     ]
     assert stockcelery.run(WITH_MODULE, folder, variables=False) == [delayed]
 
@@ -218,11 +218,12 @@ except Exception as error:
     print(type(error).__name__)
 """
 REFUSED = """
+from amqp import AccessRefused
 from celery import Celery
 
 try:
     Celery().control.revoke("some-id")
-except Exception as error:
+except AccessRefused as error:
     print(error)
 """
 
@@ -232,7 +233,7 @@ def test_stock_celery_revokes_only_with_the_permission(
 ) -> None:
     assert stockcelery.run(REVOKE, folder) == ["TaskRevokedError"]
     cluster.make("producer-export", "NAME=client", f"OUT={tmp_path}/client")
-    assert "ACCESS_REFUSED" in stockcelery.run(REFUSED, tmp_path / "client")[0]
+    assert "may not revoke" in stockcelery.run(REFUSED, tmp_path / "client")[0]
     assert "`inspect: true`" in stockcelery.run(PING, tmp_path / "client")[0]
 
 
@@ -243,7 +244,7 @@ from celery import Celery
 try:
     Celery().control.ping()
 except AccessRefused as error:
-    print(error)
+    print(error.next_step)
 """
 DECLARE = """
 from amqp import AccessRefused
@@ -276,7 +277,7 @@ except Exception as error:
 
 
 def test_stock_celery_inspects_workers_but_not_their_settings(folder: Path) -> None:
-    assert stockcelery.run(INSPECT, folder) == ["3", "cpu default io", "AccessRefused"]
+    assert stockcelery.run(INSPECT, folder) == ["3", "cpu default io", "ProducerRefusedError"]
 
 
 NODE = """

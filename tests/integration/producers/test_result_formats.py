@@ -17,10 +17,10 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store import settled
 from clusterkit.runtime.executor import ClusterExecutor
 from clusterkit.runtime.monitor import task_info
-from tests.component.ops.config.test_plain_celery import export
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster
 from tests.support.stock import stockcelery
+from tests.support.stock.stockcelery import export
 
 pytestmark = pytest.mark.live_services()
 LIVE = {"serializers": ["pickle"], "environment": {"C_FORCE_ROOT": "1"}}

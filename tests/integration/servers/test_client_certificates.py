@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import runpy
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ import yaml
 from celery import Celery
 from kombu.utils.json import dumps
 
-from clusterkit.ops.config import client_certificates, cluster_files, plain_celery
+from clusterkit.ops.config import client_certificates, cluster_files
 from clusterkit.ops.config.roles import rabbitmq
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
@@ -30,6 +29,7 @@ from tests.support.clients import nodeclient
 from tests.support.harness import WAIT_TIMEOUT, eventually
 from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
+from tests.support.stock import stockcelery
 
 pytestmark = pytest.mark.alone
 Broker = tuple[Cluster, Credentials]
@@ -128,15 +128,10 @@ def test_accepts_stock_celery_with_the_exported_files(broker: Broker, tmp_path: 
     cluster, keys = broker
     assert keys.pki
     file = cluster_files.cluster_file(cluster, keys.secrets, "producer")
-    texts = plain_celery.texts(cluster.all_producers[0], file, str(tmp_path)) | {"ca.pem": keys.pki.ca}
-    (tmp_path / "cluster_celery").mkdir()
-    for name, text in texts.items():
-        (tmp_path / name).write_text(text)
-    settings = runpy.run_path(str(tmp_path / "cluster_celery/settings.py"))
-    app = Celery(set_as_current=False, broker=settings["broker_url"])
-    app.conf.broker_use_ssl = settings["broker_use_ssl"]
-    with app.connection_for_write(connect_timeout=WAIT_TIMEOUT) as connection:
-        connection.connect()
+    stockcelery.export(cluster.all_producers[0], replace(file, ca_file="ca.pem"), tmp_path)
+    (tmp_path / "ca.pem").write_text(keys.pki.ca)
+    connection = f"celery.Celery().connection_for_write(connect_timeout={WAIT_TIMEOUT})"
+    assert stockcelery.run(f"import celery; print({connection}.connect().connected)", tmp_path) == ["True"]
 
 
 @pytest.mark.long

@@ -16,13 +16,12 @@ from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import cluster_files, plain_celery
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.deploy import existing_servers
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import session
@@ -163,9 +162,7 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     assert "share the login of result_url" in output
 
     file, export = ClusterFile.load(cluster_files.path_of(cluster, "client")), site.folder / "export"
-    export.mkdir()
-    texts = plain_celery.texts(cluster.all_producers[0], file, str(export))
-    producers.write_texts(export, producers.connection_texts(file) | texts)
+    stockcelery.export(cluster.all_producers[0], file, export)
     assert stockcelery.run(SEND, export) == ["PENDING"]
     endpoint = Servers(cluster, secrets.of(cluster)).api("flower")
     down = endpoint.url.replace(str(site.broker.api_port), "1")

@@ -17,9 +17,9 @@ from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.errors import DeadLetterError
-from tests.component.ops.config.test_plain_celery import export
 from tests.support.clusters.load import SOURCE, Load, has_started, new_version
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill, printed_lines
+from tests.support.stock.stockcelery import export
 
 pytestmark = pytest.mark.redeploys()
 NOTICE = "degraded mode: Celery 5.4.0 is untested"
@@ -63,21 +63,23 @@ def test_the_failed_tasks_are_said_to_be_incomplete(cluster: LocalCluster) -> No
 
 
 PRODUCER = f"""
-import sys
-sys.modules["clusterkit"] = None
 import celery
+from kombu.exceptions import OperationalError
 
-app = celery.Celery(broker="redis://old")
-print(celery.__version__, app.send_task("{PROBE}", ["a"], countdown=1).get({WAIT_TIMEOUT})["note"])
+app = celery.Celery(broker="redis://127.0.0.1:1")
+try:
+    print(celery.__version__, app.send_task("{PROBE}", ["a"], countdown=1).get({WAIT_TIMEOUT})["note"])
+except OperationalError as error:
+    print(error)
 """
 
 
-def test_the_exported_variables_work_with_celery_5_4(cluster: LocalCluster, tmp_path: Path) -> None:
-    export(Producer(name="client"), ClusterFile.load(cluster.home / "client.json"), tmp_path)
-    variables = dict(line.split("=", 1) for line in (tmp_path / "celery.env").read_text().splitlines())
-    assert printed_lines([str(cluster.release_bin / "python"), "-P", "-c", PRODUCER], variables) == [
-        "5.4.0 a"
-    ]
+def test_a_producer_with_celery_5_4_sends_and_has_the_deadline(cluster: LocalCluster, tmp_path: Path) -> None:
+    variables = export(Producer(name="client"), ClusterFile.load(cluster.home / "client.json"), tmp_path)
+    command = [str(cluster.release_bin / "python"), "-P", "-c", PRODUCER]
+    assert printed_lines(command, variables) == ["5.4.0 a"]
+    with cluster.memory_alarm():
+        assert "did not confirm the message within 15 s" in printed_lines(command, variables)[0]
 
 
 def test_a_killed_worker_loses_no_task_in_degraded_mode(cluster: LocalCluster) -> None:

@@ -14,7 +14,7 @@ from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.extras.imports.import_cluster import ClusterImport
 from clusterkit.extras.imports.importing import Report
-from clusterkit.ops.config import cluster_files, plain_celery, topology
+from clusterkit.ops.config import cluster_files, topology
 from clusterkit.ops.health import schedule_problems
 from clusterkit.ops.operations.access import producers
 from clusterkit.ops.queues import removal, waiting
@@ -58,8 +58,7 @@ def workers(live: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
 def run_as(workers: Workers, live: LiveCluster, name: str, statement: str) -> str:
     """Run ``statement`` with stock Celery and the export of the producer ``name``. Return the output."""
     producer, folder = producers.find(live.model, name), workers.folder / name
-    folder.mkdir(exist_ok=True)
-    producers.write_texts(folder, plain_celery.texts(producer, live.file(producer.user), str(folder)))
+    stockcelery.export(producer, live.file(producer.user), folder)
     program = PROGRAM.format(folder=str(workers.folder / "modules"), statement=statement)
     return "\n".join(stockcelery.run(program, folder))
 

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.ops.config import cluster_files, plain_celery
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.ops.operations.access import producers
 from clusterkit.runtime import script
 from clusterkit.runtime.release.checks import rules
 from tests.support.clusters.livecluster import LiveCluster
@@ -79,10 +78,7 @@ def test_workers_producers_and_hooks_use_a_queue_that_ready_adds(
     live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     export = tmp_path / "export"
-    export.mkdir()
-    producers.write_texts(
-        export, plain_celery.texts(Producer(name="web"), live.file("producer"), str(export), URLS)
-    )
+    stockcelery.export(Producer(name="web"), live.file("producer"), export, URLS)
     monkeypatch.setattr(LiveCluster, "release_bin", Path(sys.executable).parent)  # the example lacks Django
     with contextlib.closing(Workers(live, "io", tmp_path, "readyapp")) as workers:
         workers.wait_until_ready(

@@ -70,7 +70,7 @@ def test_the_page_lists_the_patches_outside_the_registry() -> None:
     }
     modules = {*RUNTIME.parent.rglob("*.py"), *(ROOT / "ansible").rglob("*.py")} - registered
     names = {name for path in modules for name in assigned_library_names(path)} - {"sys.argv"}
-    assert "Router.route" in names
+    assert "socket.connect" in names
     assert [name for name in sorted(names) if f"`{name}`" not in patchtable.OTHERS] == []
 
 

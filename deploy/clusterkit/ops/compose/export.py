@@ -143,7 +143,7 @@ def _client_files(project: plan.Project, secrets: Secrets, manifest: Manifest) -
     """Return Flower's logins, and the files with which other services of the project send tasks."""
     cluster = project.cluster
     lines = (f"{user}:{password}\n" for user, password in secrets.flower.items())
-    files = {FLOWER_LOGIN: "".join(lines).encode()}
+    files, code = {FLOWER_LOGIN: "".join(lines).encode()}, plain_celery.code()
     for name in ("client", *(producer.name for producer in cluster.producers)):
         producer = producers.find(cluster, name)
         file = cluster_files.cluster_file(
@@ -151,8 +151,9 @@ def _client_files(project: plan.Project, secrets: Secrets, manifest: Manifest) -
         )
         texts = producers.connection_texts(file)
         texts |= plain_celery.texts(producer, file, "/etc/clusterkit", cluster.environment)
-        texts["celery.env"] += f"{plan.FINGERPRINT_VARIABLE}={plan.fingerprint(project, texts)}\n"
-        own = {path: text.encode() for path, text in texts.items()} | plain_celery.libraries(producer, file)
+        digest = plan.fingerprint(project, texts | {"runtime": code["clusterkit.py"].decode()})  # its version
+        texts["celery.env"] += f"{plan.FINGERPRINT_VARIABLE}={digest}\n"
+        own = {path: text.encode() for path, text in texts.items()} | code
         files |= {f"{PRODUCERS}/{name}/{path}": content for path, content in own.items()}
     return files
 

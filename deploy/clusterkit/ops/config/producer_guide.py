@@ -44,18 +44,15 @@ If the tasks' code is installed, `my_task.delay(...)` also works.
 If your program has its own Celery app, call `configure` after the app's configuration, as shown below. A
 later assignment to `app.conf` can replace a setting that prevents task loss.
 
-## Without the client library
+## Without installing anything
 
-A program that has Celery 5.4 or later needs neither the wheel nor a code change. Give it the variables in
-`celery.env` instead. If the program already has a `PYTHONPATH`, combine the two.
+A program with Python 3.11 and Celery 5.4 or later needs neither the wheel nor a code change. The variables in
+`celery.env` load the same library from this directory. If the program has a `PYTHONPATH`, combine the two.
 
 ```sh
 export $$(cat celery.env)
 celery call $task --queue $queue
 ```
-
-`cluster_celery/settings.py` has the same settings as a module for `app.config_from_object()`. Both need a new
-export when a queue is added.
 
 ## Django
 

@@ -76,18 +76,14 @@ def _export(cluster: Cluster, name: str) -> dict[str, str]:
         error.next_step = f"start the cluster, with the producer {name}: {cluster.command('up')}"
         raise
     file, folder = ClusterFile.load(path), cluster.state_dir / "exports" / name
-    texts = producers.connection_texts(file)
-    texts |= plain_celery.texts(producer, file, str(folder), cluster.environment)
-    files = {key: text.encode() for key, text in texts.items()} | plain_celery.libraries(producer, file)
     durable.make_directory(folder, 0o700)
     with (folder / "lock").open("a") as lock:  # several commands may start at once, or still be running
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for key, content in files.items():
-            if not (folder / key).exists() or (folder / key).read_bytes() != content:
-                (folder / key).parent.mkdir(parents=True, exist_ok=True)
-                durable.write(folder / key, content)
-    variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
-    # These precede CELERY_BROKER_URL, which an app may overwrite from its own `.env`.
+        for key, text in producers.connection_texts(file).items():
+            durable.write(folder / key, text.encode())
+        plain_celery.write_code(folder)
+    variables = plain_celery.variables(producer, file, str(folder), cluster.environment)
+    # For an app with its own loader. These precede CELERY_BROKER_URL, which it may overwrite from its `.env`.
     variables |= dict.fromkeys(("CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL"), file.broker_url)
     return {**variables, CONFIG_VARIABLE: str(path)}
 

@@ -31,6 +31,7 @@ class Role(enum.Flag):
     DEAD_LETTER_READER = enum.auto()
     FLOWER = enum.auto()
     APP_LAUNCHER = enum.auto()  # a service's entry point, a release hook, or a pytest fixture
+    EXPORT = enum.auto()  # a program with a producer's `celery.env`
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ PATCHES: Final = (
         fixes="A connection that the kernel has timed out is treated as merely slow. Closing a connection"
         " can hang. Every reconnect tries the same address first, even if it has just failed.",
         versions="py-amqp 5.4",
-        roles=Role.PRODUCER,
+        roles=Role.PRODUCER | Role.EXPORT,
         requires=(
             "amqp.transport:_AbstractTransport._connect(self, host, port, timeout)",
             "amqp.transport:_AbstractTransport.read_frame",
@@ -111,9 +112,27 @@ PATCHES: Final = (
         fixes="If the app uses a queue of its own through kombu, `AccessRefused` does not say which inventory"
         " key grants it.",
         versions="py-amqp 5.4",
-        roles=Role.PRODUCER | Role.APP_LAUNCHER,
+        roles=Role.PRODUCER | Role.APP_LAUNCHER | Role.EXPORT,
         requires=("amqp.channel:error_for_code(code, text)",),
         test="test_a_refusal_names_the_inventory_key",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
+        "app.refusals:patch_queue_declare",
+        fixes="Apps declare a queue to read its length, but a producer may only declare passively.",
+        versions="py-amqp 5.4",
+        roles=Role.PRODUCER | Role.EXPORT,
+        requires=("amqp:Channel.queue_declare(self, queue, passive)",),
+        test="test_stock_celery_reads_the_counts_of_a_queue_by_declaring_it",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
+        "app.early_calls:patch_early_calls",
+        fixes="An app's first call creates its loader, and would continue with Celery's router or `control`.",
+        versions="Celery 5.4 to 5.7",
+        roles=Role.EXPORT,
+        requires=("celery.app.routes:Router.route", "celery.app.control:Control.broadcast"),
+        test="test_any_first_call_of_an_app_uses_the_cluster",
         evidence=(NOT_A_BUG,),
     ),
     Patch(
@@ -504,8 +523,8 @@ def apply(role: Role) -> None:
     Raises:
         ClusterkitError: an installed library does not meet a patch's requirements.
     """
-    if DEGRADED:  # these patches change neither how tasks are sent nor how they are delivered
-        role &= Role.APP_LAUNCHER
+    if DEGRADED:  # these patches change neither how Celery builds a message nor how it runs a task
+        role &= Role.APP_LAUNCHER | Role.EXPORT
     for patch in PATCHES:
         if role & patch.roles and patch.needed and patch not in _applied:
             patch.check()

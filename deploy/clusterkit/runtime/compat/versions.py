@@ -30,8 +30,12 @@ if TYPE_CHECKING:
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
 #: Whether this process uses Celery's own worker and producer, unpatched (docs/support.md).
 DEGRADED: Final = CELERY not in TESTED
+#: Whether a program that only sends tasks gets clusterkit's producer, with its deadline and checks.
+CAN_PUBLISH: Final = CELERY in {(5, 4), *TESTED}
 #: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing.
 NEEDS_BACKPORTS: Final = CELERY < (5, 7)
+#: Whether `publish` has this option. An older kombu would send it as a property of the message.
+HAS_CONFIRM_TIMEOUT: Final = kombu.VERSION >= (5, 5)
 _DETECTS_QUORUM_QUEUES: Final = "worker_detect_quorum_queues" in DEFAULTS
 
 #: The guarantees that do not hold in degraded mode.

@@ -1,7 +1,4 @@
-"""The names of the queues and exchanges that an app uses through kombu, for messages that are not tasks.
-
-Exports for stock Celery have a copy of this module, so it imports only the standard library.
-"""
+"""The names of the queues and exchanges that an app uses through kombu, for messages that are not tasks."""
 
 from __future__ import annotations
 

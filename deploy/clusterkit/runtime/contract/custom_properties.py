@@ -2,8 +2,6 @@
 
 Celery passes an option that it does not know to kombu, as a message property. The Redis transport delivers
 any property that it can encode as JSON, but AMQP has a fixed set, and py-amqp drops all others.
-
-This file must not import clusterkit: `producer export` copies it into programs that have only Celery.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The command goes through the task exchange. RabbitMQ checks its routing key, and
 commands that key allows (`worker.node.inspection`). The replies go to a queue that only the caller's
 connection can use, under a random key.
 
-This file must not import clusterkit: `producer export` copies it into programs that have only Celery.
-
 On Celery's control exchanges, RabbitMQ cannot tell `inspect` from other commands. Direct reply-to would let
 workers write to the default exchange, and so to every queue.
 """

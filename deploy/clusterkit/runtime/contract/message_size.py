@@ -1,4 +1,4 @@
-"""Refuses a message that the broker would refuse. Exports for stock Celery have a copy of this module."""
+"""Refuses a message that the broker would refuse."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The events that tell the task history what no worker node reports, above all that a task was sent.
 
-`compat.monitoring.announcer` publishes them. Exports for stock Celery have a copy of this module, so it
-imports nothing from clusterkit.
+`compat.monitoring.announcer` publishes them.
 """
 
 from __future__ import annotations

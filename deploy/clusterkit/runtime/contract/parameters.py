@@ -1,7 +1,7 @@
 """The parameters of a task as text, such as ``(to, body=...)``.
 
 A manifest records this text, and a sender that has a task's code puts it into `HEADER`. Only the shape of a
-call is described, not types or defaults. `producer export` copies this module and `workflow`.
+call is described, not types or defaults.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 RabbitMQ starts with the highest number. A producer therefore publishes the reversed number, and puts the
 app's own number in a header, from which the worker restores it. Only a Celery call is converted. A copy of
 a message keeps both numbers, so nothing is reversed twice.
-
-This file must not import clusterkit: `producer export` copies it into programs that have only Celery.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A value is JSON. With a `result_serializer` other than JSON, that JSON is a preview, and has the exact value
 in one more field. With `result_compression`, the JSON is compressed as by Celery 5.7.
-
-This file must not import clusterkit: `producer export` copies it into programs that have only Celery.
 """
 
 from __future__ import annotations

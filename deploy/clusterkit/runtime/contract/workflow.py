@@ -1,7 +1,4 @@
-"""Lists the calls that a worker makes for a message: its task, chain, chord body, callbacks and errbacks.
-
-`producer export` copies this module, so it imports only the standard library.
-"""
+"""Lists the calls that a worker makes for a message: its task, chain, chord body, callbacks and errbacks."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A *secret* is a value whose key or parameter has a sensitive name, a URL's password, or one of the inventory's
 `secrets`. Messages and results keep the real values. A ``body`` is that of a decoded message, which starts
-with the positional and the keyword arguments. `producer export` copies this module and those that it imports.
+with the positional and the keyword arguments.
 
 Arguments are masked where an event is built. Masking only in the recorder would leave secrets in the broker's
 events, and could not find them in an error. The header `argsrepr` stays as Celery writes it, because task

@@ -1,7 +1,4 @@
-"""Shortens a task's arguments value by value, so that an ID after a long text is still shown.
-
-`producer export` copies this module.
-"""
+"""Shortens a task's arguments value by value, so that an ID after a long text is still shown."""
 
 from __future__ import annotations
 

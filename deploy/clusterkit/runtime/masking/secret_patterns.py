@@ -1,6 +1,6 @@
 """Finds the secrets that a text itself identifies: by a sensitive name, or by their place in a URL.
 
-Only `masker` uses this module. `producer export` copies it.
+Only `masker` uses this module.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds known secrets in a text, at a cost that is the sum, not the product, of their number and its length.
 
-Only `masker` uses this module. `producer export` copies it.
+Only `masker` uses this module.
 """
 
 from __future__ import annotations

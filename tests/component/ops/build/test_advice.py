@@ -577,16 +577,15 @@ def test_the_printed_line_removes_the_problem(case: Case, tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_each_printed_line_connects_a_producer_that_has_its_own_loader(tmp_path: Path) -> None:
+def test_the_printed_line_connects_a_producer_that_has_its_own_loader(tmp_path: Path) -> None:
     app = "from celery.loaders.app import AppLoader\nclass YourLoader(AppLoader): pass\n"
     app += APP.replace('Celery("shop", ', "Celery(loader=YourLoader, ")
     project = create(Case("", "", settings=PRODUCERS, files={"shop.py": app}), tmp_path / "project")
     (error,) = started(loader.load("local", project.root)).errors
-    argument, line = re.findall("`(.*?)`", error.fix)
-    for code in (app.replace("Celery(loader=YourLoader", argument[:-1]), app + line):
-        write(project.root, **{"shop.py": code})
-        report = started(loader.load("local", project.root))
-        assert not report.errors, report.text()
+    (line,) = re.findall("`(.*?)`", error.fix)
+    write(project.root, **{"shop.py": app + line})
+    report = started(loader.load("local", project.root))
+    assert not report.errors, report.text()
 
 
 def test_a_new_cluster_checks_the_schedule_against_the_scheduler_that_it_follows(tmp_path: Path) -> None:

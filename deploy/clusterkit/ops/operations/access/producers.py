@@ -20,8 +20,8 @@ lazy from clusterkit.ops.inventory.model import Cluster, Producer
 def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     """Write the files that producer ``name`` needs to ``folder`` and return their paths.
 
-    The files are the connection settings (JSON), the CA certificate, the runtime wheel, settings for stock
-    Celery, environment files and a README. ``folder`` is created if necessary. An earlier export is replaced.
+    The files are the connection settings (JSON), the CA certificate, the runtime as a wheel and unpacked,
+    environment files and a README. ``folder`` is created if necessary. An earlier export is replaced.
 
     Raises:
         BadInputError: the producer does not exist, or ``folder`` contains unrelated files.
@@ -36,7 +36,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     texts = connection_texts(file) | plain_celery.texts(producer, file, installed, cluster.environment)
     for filename, text in producer_guide.texts(producer, file, wheel.name, in_place).items():
         texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
-    return [wheel, *write_texts(folder, texts), *plain_celery.copy_libraries(producer, file, folder)]
+    return [wheel, *write_texts(folder, texts), *plain_celery.write_code(folder)]
 
 
 def start_export(

@@ -122,11 +122,10 @@ def _producer(app: App, producer: Producer, tasks: dict[str, str | None], added:
     folder = cluster.home / name
     folder.mkdir()
     file = cluster_files.cluster_file(cluster, app.secrets, producer.user, tasks)
-    texts = plain_celery.texts(producer, file, str(folder), cluster.environment)
-    producers.write_texts(folder, texts)
-    plain_celery.copy_libraries(producer, file, folder)
+    producers.write_texts(folder, producers.connection_texts(file))
+    plain_celery.write_code(folder)
     own = app.environment.of(name)
-    exported = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
+    exported = plain_celery.variables(producer, file, str(folder), cluster.environment)
     if "PYTHONPATH" in own:
         exported["PYTHONPATH"] += f":{own['PYTHONPATH']}"
     python = f"{app.programs}/python"

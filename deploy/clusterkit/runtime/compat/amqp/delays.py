@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 MAX_DELAY: Final = 2**DELAY_LEVELS - 1
 
 
+class DelayTooLongError(BadInputError, ValueError):
+    """A task's delay exceeds `MAX_DELAY`. Nothing was sent."""
+
+
 def patch_delay_limits() -> None:
     """Make Celery treat a task delay below one second as one second, and reject one above `MAX_DELAY`."""
     base.calculate_routing_key = delayed_key
@@ -59,7 +63,7 @@ def delayed_key(countdown: int, routing_key: str) -> str:
         BadInputError: ``countdown`` exceeds `MAX_DELAY`.
     """
     if countdown > MAX_DELAY:
-        raise BadInputError(
+        raise DelayTooLongError(
             f"a task cannot be delayed by {countdown:,} s: the maximum is {MAX_DELAY:,} s (8.5 years)",
             next_step="store the date in a database, and check for due dates with a periodic task",
         )

@@ -78,6 +78,18 @@ class _SettingsWithoutEnvironment(Settings):
         )
 
 
+class _PinnedSettings(_SettingsWithoutEnvironment):
+    """Celery settings in which clusterkit's values also outlast a later assignment (`pin`)."""
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        vars(self)["restore"]()
+
+    def update(self, *args: Any, **settings: Any) -> None:
+        super().update(*args, **settings)
+        vars(self)["restore"]()
+
+
 def with_own(own: str | type, required: type) -> type:
     """Return a class that combines an app's custom Celery class with the class that clusterkit needs.
 
@@ -111,7 +123,7 @@ class _Overrides:
         self.replaced: dict[str, Any] = {}
         self.held: dict[str, Any] = {}
         self.derive: Callable[[], Mapping[str, Any]] = dict
-        self.ignores_environment = False
+        self.ignores_environment = self.is_pinned = False
         app.on_after_configure.connect(self.after_load, weak=False)
 
     @classmethod
@@ -137,8 +149,8 @@ class _Overrides:
         self._written |= settings
         app._preconf.update(settings)  # each load starts from these
         app._preconf_set_by_auto.update(settings)  # or Celery refuses to mix them with old-style names
-        app.conf.update(settings)
-        if app.configured and app.conf.prefix:
+        Settings.update(app.conf, settings)  # not that of `_PinnedSettings`
+        if _is_loaded(app) and app.conf.prefix:
             self._override_namespaced()
 
     def _override_namespaced(self) -> None:
@@ -150,7 +162,12 @@ class _Overrides:
         for name in self._written.keys() & conf.changes.keys():
             if conf[name] is not conf.changes[name]:
                 key = match_case(conf.prefix + name, conf.prefix)
-                conf[key] = self._written[key] = conf.changes[name]
+                conf.changes[key] = self._written[key] = conf.changes[name]
+
+    def restore(self) -> None:
+        self.write(dict(self._written))
+        if _is_loaded(self._app):
+            self.write(self.derive())
 
     def after_load(self, **_: Any) -> None:
         if self.ignores_environment:
@@ -158,6 +175,11 @@ class _Overrides:
         self.write(self.held)
         self.write(self.derive())
         renew_tasks(self._app, self._written)  # an earlier receiver may have used tasks
+
+
+def _is_loaded(app: Celery) -> bool:
+    """Return whether reading a setting is safe. Celery sets ``configured`` before it creates the loader."""
+    return bool(app.configured) and not isinstance(app.conf.changes, PendingConfiguration)
 
 
 def assign(app: Celery, **settings: Any) -> None:
@@ -182,7 +204,7 @@ def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
     """
     overrides = _Overrides.of(app)
     overrides.derive = settings
-    if app.configured:
+    if _is_loaded(app):
         overrides.after_load()
 
 
@@ -223,9 +245,22 @@ def ignore_environment(app: Celery) -> None:
 
     The variables stay set: the app's settings module, its tasks and their child processes may read them.
     """
-    _Overrides.of(app).ignores_environment = True
+    overrides = _Overrides.of(app)
+    overrides.ignores_environment = True
+    kind = _PinnedSettings if overrides.is_pinned else _SettingsWithoutEnvironment
     # A normal assignment would create a setting named `__class__`.
-    object.__setattr__(app.conf, "__class__", _SettingsWithoutEnvironment)
+    object.__setattr__(app.conf, "__class__", kind)
+    if overrides.is_pinned:
+        vars(app.conf)["restore"] = overrides.restore
+
+
+def pin(app: Celery) -> None:
+    """Keep clusterkit's settings in force, whatever ``app`` assigns later.
+
+    An app that `celery.env` connects does not choose the moment, so its own configuration may still follow.
+    """
+    _Overrides.of(app).is_pinned = True
+    ignore_environment(app)
 
 
 def has_exported_loader(app: Celery) -> bool:
@@ -233,23 +268,22 @@ def has_exported_loader(app: Celery) -> bool:
     return bool(app.loader_cls == _EXPORTED_LOADER)
 
 
-def export_folder() -> Path | None:
-    """Return the folder of the producer's export whose `celery.env` this process has, if there is one."""
+def exported_file() -> Path | None:
+    """Return the cluster file of the export whose `celery.env` this process has, if there is one."""
     package = os.environ.get("CELERY_LOADER") == _EXPORTED_LOADER and find_spec("cluster_celery")
-    return Path(package.origin).parents[1] if package and package.origin else None
+    return Path(package.origin).parents[1] / "cluster.json" if package and package.origin else None
 
 
-def ignore_export(app: Celery) -> None:
-    """Take ``app`` over from the loader in `celery.env`, whose settings would win over clusterkit's."""
-    if not has_exported_loader(app):
-        return
+def dismiss_exported_loader(app: Celery) -> None:
+    """Keep the loader in `celery.env` from connecting ``app``, possibly to another cluster."""
     app.loader_cls = AppLoader
     if loader := vars(app).get("loader"):
-        app.on_after_configure.disconnect(loader._override)
+        if hasattr(loader, "_override"):  # an export of 1.0.0rc4 or earlier has its own settings
+            app.on_after_configure.disconnect(loader._override)
+            if app.configured:
+                maps = app.conf.maps
+                del maps[: next(index for index, layer in enumerate(maps) if layer is app.conf.changes)]
         loader.__class__ = AppLoader  # a new loader would forget `config_from_object`
-        if app.configured:
-            maps = app.conf.maps
-            del maps[: next(index for index, layer in enumerate(maps) if layer is app.conf.changes)]
 
 
 def forget_connections(app: Celery) -> None:
@@ -324,7 +358,7 @@ def when_loaded(app: Celery, callback: Callable[[Celery], object]) -> None:
 
 def assigned(app: Celery) -> dict[str, Any]:
     """Return the settings that were assigned to ``app.conf``, without loading the app's configuration."""
-    return dict(app.conf.changes if app.configured else app._preconf)
+    return dict(app.conf.changes if _is_loaded(app) else app._preconf)
 
 
 def registered_tasks(app: Celery) -> Any:
@@ -337,6 +371,8 @@ def renew_tasks(app: Celery, settings: Container[str]) -> None:
 
     Celery copies settings into a task's class only once. Values that the task defines itself are kept.
     """
+    if not _is_loaded(app):  # `_Overrides.after_load` will do it
+        return
     tasks = list(registered_tasks(app).values())
     # Tasks inherit the values that Celery copied into a base class.
     leaves: list[Any] = [*map(type, tasks), vars(app).get("Task", object)]

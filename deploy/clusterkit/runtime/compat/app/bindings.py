@@ -3,8 +3,6 @@
 The app's exchanges do not exist on the broker: all tasks go through one topic exchange, with the queue's name
 as the routing key. The sending process must therefore evaluate the app's bindings itself.
 
-This file must not import clusterkit: `producer export` copies it into programs that have only Celery.
-
 Declaring the app's exchanges instead would change bindings while tasks are in flight, and a direct exchange
 cannot delay a task.
 """

@@ -1,4 +1,4 @@
-"""Converts the priority of each call for `priority_order: redis`. `producer export` copies this module."""
+"""Converts the priority of each call for `priority_order: redis`."""
 
 from __future__ import annotations
 

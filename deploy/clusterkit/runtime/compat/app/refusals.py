@@ -1,15 +1,15 @@
-"""Makes py-amqp's errors name the inventory key that grants a queue or an exchange.
-
-Exports for stock Celery have a copy of this module (`loader`).
-"""
+"""Explains or avoids the broker's refusals when an app uses py-amqp itself."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from amqp import channel, exceptions
 
 from clusterkit.runtime.contract import app_queues
+
+#: The transport option with the queues that the connection's user may declare only passively.
+PASSIVE_QUEUES: Final = "clusterkit_passive_queues"
 
 
 def patch_access_refused() -> None:
@@ -20,3 +20,16 @@ def patch_access_refused() -> None:
         return exceptions.error_for_code(code, app_queues.explained(text) if is_refusal else text, *args)
 
     channel.error_for_code = error_for_code
+
+
+def patch_queue_declare() -> None:
+    """Declare the `PASSIVE_QUEUES` of a connection passively."""
+    declare = channel.Channel.queue_declare
+
+    def queue_declare(self: Any, queue: str = "", *args: Any, **options: Any) -> Any:
+        client = getattr(self.connection, "client", None)  # kombu's connection
+        if client and queue in client.transport_options.get(PASSIVE_QUEUES, ()):
+            return declare(self, queue, passive=True)
+        return declare(self, queue, *args, **options)
+
+    channel.Channel.queue_declare = queue_declare

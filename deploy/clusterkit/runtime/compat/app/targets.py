@@ -1,4 +1,4 @@
-"""Checks the target of a patch. Exports for stock Celery have a copy of this module (`loader`)."""
+"""Checks the target of a patch."""
 
 import inspect
 from pkgutil import resolve_name

@@ -1,18 +1,13 @@
-"""Sends read-only control commands as a producer, in place of Celery's `Control.broadcast`.
-
-Exports for stock Celery have a copy of this module, so it imports only `contract.inspection` from clusterkit.
-"""
+"""Sends read-only control commands as a producer, in place of Celery's `Control.broadcast`."""
 
 from __future__ import annotations
 
 import contextlib
-import socket
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import kombu
-from amqp.exceptions import AccessRefused
 from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
@@ -51,15 +46,10 @@ def ask(  # noqa: PLR0913 - the options of `Control.broadcast`
             if callback:
                 callback(body)
 
+    connection.connect()  # `channel` does not reopen a pooled connection that a failed publish has closed
     with connection.channel() as channel:
-        try:
-            name = channel.queue_declare("", exclusive=True, auto_delete=True).queue
-            channel.queue_bind(name, inspection.REPLIES, key)
-        except AccessRefused as error:
-            advice = f"To ask about workers ({command}), {inspection.ADVICE}"
-            raise AccessRefused(
-                f"{error.reply_text}. {advice}", error.method_sig, reply_code=error.reply_code
-            ) from None
+        name = channel.queue_declare("", exclusive=True, auto_delete=True).queue
+        channel.queue_bind(name, inspection.REPLIES, key)
         queue = kombu.Queue(name, no_declare=True)
         kombu.Consumer(channel, [queue], no_ack=True, callbacks=[on_reply], accept=["json"]).consume()
         app.amqp.Producer(connection, auto_declare=False).publish(
@@ -68,7 +58,7 @@ def ask(  # noqa: PLR0913 - the options of `Control.broadcast`
             routing_key=inspection.ROUTING_KEY,
             serializer="json",
         )
-        with contextlib.suppress(socket.timeout):  # not `TimeoutError` before Python 3.10
+        with contextlib.suppress(TimeoutError):
             while not limit or len(replies) < limit:
                 connection.drain_events(timeout=timeout)
     return replies

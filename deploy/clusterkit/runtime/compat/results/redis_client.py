@@ -142,7 +142,6 @@ class ConfirmingClient(Client):
 
 
 class _ConfirmedPipeline(_Pipeline):
-    #: Also keeps the pool open. With Sentinel, each call of RedBeat in any thread replaces the app's client.
     origin: ConfirmingClient
 
     def _execute_transaction(self, connection: Any, commands: Any, raise_on_error: Any) -> list[Any]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import socket
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -43,7 +42,7 @@ def lost_errors(connection: kombu.Connection) -> tuple[type[Exception], ...]:
 
 def is_fault_of_node(error: Exception) -> bool:
     """Return whether a lost connection's node may still accept connections, so that another is better."""
-    return isinstance(error, (InternalError, socket.timeout))  # not `TimeoutError` before Python 3.10
+    return isinstance(error, (InternalError, TimeoutError))
 
 
 def was_closed_while_idle(connection: Any) -> bool:
@@ -52,7 +51,7 @@ def was_closed_while_idle(connection: Any) -> bool:
     if connection.clusterkit_used_at - last < _IDLE:
         return False
     try:
-        with contextlib.suppress(socket.timeout):  # not `TimeoutError` before Python 3.10
+        with contextlib.suppress(TimeoutError):
             connection.drain_events(timeout=0)
     except lost_errors(connection):
         return True

@@ -25,10 +25,10 @@ from clusterkit.runtime.compat.amqp.publishing import durable
 from clusterkit.runtime.compat.monitoring import inspector
 from clusterkit.runtime.contract import inspection, size_limits
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, EXCHANGE, REVOKES
+from clusterkit.runtime.core.access import denial
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.backend import store_of
-from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -128,7 +128,7 @@ class Control(celery.app.control.Control):
                 return super().broadcast(command, arguments, destination, live, **options)
             except AccessRefused as error:
                 if is_inspection:
-                    raise NotAllowedError(
+                    raise denial(cluster)(
                         f"{cluster.user_label} may not ask about workers ({command})",
                         next_step=f"{inspection.ADVICE}, or connect with the credentials file operator.json",
                     ) from error
@@ -138,7 +138,7 @@ class Control(celery.app.control.Control):
                 )
                 if current_task:
                     next_step = "no setting allows that in a task: move the call to a producer or a script"
-                raise NotAllowedError(
+                raise denial(cluster)(
                     f"broker user {live.userid!r} may not send control commands ({command})",
                     next_step=next_step,
                 ) from error

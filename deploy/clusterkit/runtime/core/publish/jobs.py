@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import os
 import pickle
 import time
 import zlib
@@ -24,8 +23,7 @@ from kombu.serialization import dumps
 from kombu.utils.encoding import ensure_bytes
 
 from clusterkit.runtime.compat import internals
-from clusterkit.runtime.contract import job_records, message_size, notices, size_limits
-from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract import job_records, message_size, size_limits
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.publish.pipeline import WINDOW
 from clusterkit.runtime.core.store import job_turns, named_jobs
@@ -290,12 +288,6 @@ def _check_same(job: Job, wanted: Job, first_difference: str) -> None:
 def _store_of(app: Celery) -> Backend:
     if store := store_of(app):
         return store
-    path = os.environ.get(CONFIG_VARIABLE)
-    if path and notices.OPTION in app.conf.broker_transport_options:
-        # Under `clusterkit run`, an unchanged app has Celery's own backend.
-        cluster, holder = ClusterFile.load(path), Celery(set_as_current=False, loader="default")
-        holder.conf.clusterkit_cluster_file = cluster
-        return Backend(app=holder, expires=cluster.result_expires)
     raise BadInputError(
         f"a job is recorded in the cluster's result store, but the app {app.main!r} is not connected to it",
         next_step="pass the app to clusterkit.runtime.connect() first",

@@ -10,6 +10,7 @@ from amqp.exceptions import AccessRefused
 from celery.app.routes import MapRoute
 from celery.utils.threads import LocalStack
 
+from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.amqp import delays
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime.compat.amqp.publishing import BaseAMQP, BaseProducer
@@ -62,8 +63,10 @@ class Producer(TimedProducer, BaseProducer):
             return super().publish(body, *args, **options)
 
     def publish_once(self, seconds: float, body: Any, *args: Any, **options: Any) -> Any:
-        """Also pass ``confirm_timeout``, which `confirms` needs and the kombu of an export may lack."""
-        return super().publish_once(seconds, body, *args, confirm_timeout=seconds, **options)
+        """Also pass ``confirm_timeout``, which `confirms` needs."""
+        if versions.HAS_CONFIRM_TIMEOUT:
+            options["confirm_timeout"] = seconds
+        return super().publish_once(seconds, body, *args, **options)
 
     def send(  # noqa: PLR0913, PLR0917 - kombu's signature
         self,

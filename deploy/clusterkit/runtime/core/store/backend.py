@@ -31,6 +31,7 @@ from clusterkit.runtime.contract import migrations, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.contract.schedule_keys import DUE
+from clusterkit.runtime.core.access import RevokeRefusedError
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store import confirmation, masked_results, overwrites, predecessors, revokes
 from clusterkit.runtime.core.store.connection import (
@@ -369,7 +370,7 @@ class Backend(EncodingBackend):
                 with failing_if_full("revoke tasks"):
                     self.ensure(self.replicated, (partial(revokes.add, entries),))
         except redis.exceptions.NoPermissionError as error:
-            raise NotAllowedError(
+            raise (RevokeRefusedError if self.cluster.producer else NotAllowedError)(
                 f"{self.cluster.user_label} may not revoke or abort tasks",
                 next_step="set `revoke: true` for this producer in the inventory, or connect with the"
                 " credentials file revoker.json, which is"

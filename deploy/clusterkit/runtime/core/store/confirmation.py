@@ -1,7 +1,4 @@
-"""Makes a write wait for the result store's replicas, so that a failover cannot undo it.
-
-Exports for stock Celery have a copy of this module, so it imports only modules that they have too.
-"""
+"""Makes a write wait for the result store's replicas, so that a failover cannot undo it."""
 
 from __future__ import annotations
 
@@ -29,21 +26,13 @@ def require_confirmation(confirmed: int, replicas: int) -> None:
         )
 
 
-def _confirming(client: redis.Redis, replicas: int, writes: set[str], more: list[Any]) -> redis.Redis:
-    def wait(connection: Any) -> None:
-        connection.send_command("WAIT", replicas, CONFIRM_TIMEOUT)
-        require_confirmation(connection.read_response(), replicas)
-
-    return redis_client.ConfirmingClient(client, redis_client.Confirmation(writes, more, wait))
-
-
 def for_redbeat(client: redis.Redis, replicas: int, schedule_key: str) -> redis.Redis:
     """Return a client with the connections of ``client``, whose changes of an entry wait for ``replicas``."""
     # A write that leaves no trace. WAIT covers only writes on its own connection, and a retry may have none.
     mark = [("ZADD", schedule_key, 0, ""), ("ZREM", schedule_key, "")]
-    return _confirming(client, replicas, {"ZADD", "ZREM"}, mark)
 
+    def wait(connection: Any) -> None:
+        connection.send_command("WAIT", replicas, CONFIRM_TIMEOUT)
+        require_confirmation(connection.read_response(), replicas)
 
-def for_stock_backend(client: redis.Redis, replicas: int) -> redis.Redis:
-    """Return the same for Celery's own backend, with which a producer stores a chord's size and a group."""
-    return _confirming(client, replicas, {"SET", "SETEX", "EXPIRE"}, [])
+    return redis_client.ConfirmingClient(client, redis_client.Confirmation({"ZADD", "ZREM"}, mark, wait))

@@ -2,7 +2,7 @@
 
     python -m clusterkit.runtime.release.trial.producer APP TASK QUEUE...
 
-The process runs stock Celery with only the app's own dependencies, as the user's web process does.
+The process has only the export and the app's own dependencies, as the user's web process does.
 """
 
 from __future__ import annotations
@@ -17,15 +17,8 @@ from pathlib import Path
 from celery.app.utils import find_app
 
 from clusterkit.runtime.core.config.app_setup import enter_flask_context, installed, set_up
+from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.release import trial
-
-
-class _LibraryUse:
-    """An import hook that undoes `_hide` if the app imports clusterkit, whose wheel brings dependencies."""
-
-    def find_spec(self, name: str, *_: object) -> None:
-        if name.startswith("clusterkit.") and str(installed()) not in sys.path:
-            sys.path.append(str(installed()))
 
 
 def _hide(packages: list[str]) -> None:
@@ -43,13 +36,12 @@ def _hide(packages: list[str]) -> None:
         if entry.name in kept or entry.name not in hidden:  # a namespace package may be in both
             (links / entry.name).symlink_to(entry)
     sys.path[sys.path.index(str(site_packages))] = str(links)
-    sys.meta_path.insert(0, _LibraryUse())
 
 
 def _raise_refusal(record: logging.LogRecord) -> bool:
     """Raise what the result store has refused to a signal receiver. Celery would only log it."""
     error = record.exc_info[1] if record.exc_info else None
-    if error and type(error).__name__ == "NoPermissionError":  # by name: redis-py may be hidden
+    if isinstance(error, NotAllowedError):
         raise error
     return True
 
@@ -67,7 +59,7 @@ def main(name: str, task: str, *queues: str) -> None:
         importlib.import_module("django").setup()
     app.loader.import_default_modules()
     app.finalize()
-    if app.conf.broker_write_url != broker:
+    if not app.conf.get("clusterkit_cluster_file") and app.conf.broker_write_url != broker:
         sys.exit("the app overrides the broker in celery.env, so it would send no task to the cluster")
     signal_log = logging.getLogger("celery.utils.dispatch.signal")
     signal_log.disabled = False  # by the app's logging configuration

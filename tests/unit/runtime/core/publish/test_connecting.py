@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 from amqp.transport import Transport
@@ -20,9 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.compat.amqp import dead_peers
-from clusterkit.runtime.compat.monitoring import inspector
 from clusterkit.runtime.configuration import protect
-from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.errors import PublishTimeoutError
 from tests.support.harness import WAIT_TIMEOUT
 
@@ -122,13 +119,3 @@ def test_tls_close_does_not_wait_for_the_peer(unresponsive: tuple[int, Any]) -> 
     transport = Transport(f"127.0.0.1:{port}", connect_timeout=1e6, ssl=tls)
     transport.connect()
     assert returns(transport.close)
-
-
-def test_exported_code_accepts_the_timeout_of_python_3_9(monkeypatch: pytest.MonkeyPatch) -> None:
-    timeout = type("timeout", (OSError,), {})  # not a `TimeoutError`
-    monkeypatch.setattr(socket, "timeout", timeout)
-    monkeypatch.setattr(inspector, "kombu", MagicMock())
-    connection = MagicMock(clusterkit_used_at=-10.0, recoverable_connection_errors=(OSError,))
-    connection.drain_events.side_effect = timeout
-    assert not connecting.was_closed_while_idle(connection)
-    assert inspector.ask(MagicMock(), connection, "ping", None, None) == []

@@ -16,10 +16,8 @@ if TYPE_CHECKING:
 
 _OTHERWISE: Final = "correct the app, or give it what it lacks in `environment`, `secrets` or `app_setup`"
 _OWN_LOADER: Final = (
-    "celery.env cannot connect an app with its own loader. If producers can do without that loader, write"
-    ' `Celery(loader=os.environ.get("CELERY_LOADER") or YourLoader)`. Otherwise, add'
-    ' `if os.environ.get("CELERY_LOADER"): app.config_from_object("cluster_celery.settings")`,'
-    " which has limits (docs/howto/producers.md)"
+    "celery.env cannot connect an app with its own loader. After the app's configuration, add"
+    ' `if os.environ.get("CELERY_LOADER"): from clusterkit.runtime import configure; configure(app)`'
 )
 _NO_TABLE: Final = r"no such (table|column)|(relation|column) \S+ does not exist|Table \S+ doesn't exist"
 #: A library's error message -> its fix. The first match applies.
