@@ -343,7 +343,7 @@ class Settings(Model):
 
     client_certificates: Literal["none", "issued", "required"] = "none"
     """With `required`, the brokers accept AMQP connections only from producers and services that have a
-    [client certificate](../howto/producers.md#require-client-certificates). `issued` hands out the
+    [client certificate](../howto/brokers.md#require-client-certificates). `issued` hands out the
     certificates without requiring them. Requires systemd."""
 
     operator_networks: Networks = ()

@@ -134,7 +134,7 @@ class Control(celery.app.control.Control):
                     ) from error
                 next_step = (
                     "connect with the credentials file operator.json, which is next to client.json;"
-                    " to revoke tasks, revoker.json is enough (docs/howto/producers.md)"
+                    " to revoke tasks, revoker.json is enough (docs/reference/workers.md)"
                 )
                 if current_task:
                     next_step = "no setting allows that in a task: move the call to a producer or a script"

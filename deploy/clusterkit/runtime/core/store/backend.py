@@ -374,7 +374,7 @@ class Backend(EncodingBackend):
                 f"{self.cluster.user_label} may not revoke or abort tasks",
                 next_step="set `revoke: true` for this producer in the inventory, or connect with the"
                 " credentials file revoker.json, which is"
-                " next to client.json (docs/howto/producers.md#revoke-and-abort-tasks)",
+                " next to client.json (docs/howto/tasks.md#revoke-and-abort-tasks)",
             ) from error
 
     def write_and_publish(
