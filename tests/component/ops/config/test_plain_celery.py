@@ -195,6 +195,24 @@ def test_no_later_variable_or_setting_redirects_a_task(live: LiveCluster, folder
     assert sent(live, "io", 9) == sorted([*ways, "thread"])
 
 
+LOADED_LATER = """
+from celery import Celery
+from clusterkit.runtime.compat.app import apps
+
+app = Celery()
+apps.when_loaded(app, lambda _: print("loaded"))  # as the pytest plugin does
+print(app.amqp.router.route({}, "add")["queue"].name)
+copy = app.conf.copy()
+copy.broker_url = "own"
+print(copy.broker_url, app.conf.broker_url)
+"""
+
+
+def test_a_deferred_callback_and_a_copy_of_the_settings_work(tmp_path: Path) -> None:
+    export(Producer(name="web"), cluster_file(queues=("default", "cpu"), tasks={"add": "cpu"}), tmp_path)
+    assert stockcelery.run(LOADED_LATER, tmp_path) == ["loaded", "cpu", "own memory://"]
+
+
 ERRORS = """
 import pickle
 from amqp import AccessRefused

@@ -81,13 +81,16 @@ class _SettingsWithoutEnvironment(Settings):
 class _PinnedSettings(_SettingsWithoutEnvironment):
     """Celery settings in which clusterkit's values also outlast a later assignment (`pin`)."""
 
+    def _restore(self) -> None:
+        """Do nothing in a copy. The app's own object has `_Overrides.restore` under this name."""
+
     def __setitem__(self, key: str, value: Any) -> None:
         super().__setitem__(key, value)
-        vars(self)["restore"]()
+        self._restore()
 
     def update(self, *args: Any, **settings: Any) -> None:
         super().update(*args, **settings)
-        vars(self)["restore"]()
+        self._restore()
 
 
 def with_own(own: str | type, required: type) -> type:
@@ -251,7 +254,7 @@ def ignore_environment(app: Celery) -> None:
     # A normal assignment would create a setting named `__class__`.
     object.__setattr__(app.conf, "__class__", kind)
     if overrides.is_pinned:
-        vars(app.conf)["restore"] = overrides.restore
+        vars(app.conf)["_restore"] = overrides.restore
 
 
 def pin(app: Celery) -> None:

@@ -14,6 +14,9 @@ import functools
 from typing import TYPE_CHECKING, Any
 
 from celery.app import backends, control, routes
+from kombu.utils.imports import symbol_by_name
+
+from clusterkit.runtime.compat.app.apps import _ChosenAfterLoading
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -39,9 +42,12 @@ class _ReplacedAMQP:
 @contextlib.contextmanager
 def replacing_amqp(app: Celery) -> Iterator[None]:
     """Make the present ``app.amqp`` stand for the one that the block installs."""
-    early = app.amqp  # created now, or another thread could create one during the block
+    # Created now, or another thread could create one during the block. This class would load the settings.
+    is_delayed = issubclass(symbol_by_name(app.amqp_cls), _ChosenAfterLoading)
+    early = None if is_delayed else app.amqp
     yield
-    early.__class__, early.__dict__ = _ReplacedAMQP, {"app": app}
+    if early:
+        early.__class__, early.__dict__ = _ReplacedAMQP, {"app": app}
 
 
 def _pass_on(kind: type, name: str, successor: Callable[[Any], Any]) -> None:
