@@ -30,7 +30,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.results.result_consumer import try_reading
-from clusterkit.runtime.configuration import configure, is_configured, join
+from clusterkit.runtime.configuration import add_tasks, configure, is_configured, join
 from clusterkit.runtime.contract.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
@@ -134,7 +134,7 @@ def connected(app: Celery | None) -> Celery:
     """
     own: Celery = app or internals.unwrap_proxy(current_app)
     if backend.store_of(own):
-        return own
+        return add_tasks(own)  # the loader of `celery.env` registers none
     if apps.has_exported_loader(own):  # an export of 1.0.0rc4 or earlier
         return configure(own)
     if app is None:

@@ -85,10 +85,15 @@ def configure(app: Celery) -> Celery:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
         BadInputError: the cluster file is invalid, or ``$CLUSTERKIT_NODE_FILE`` is missing or invalid.
     """
+    return attach(add_tasks(app), with_drills=True)
+
+
+def add_tasks(app: Celery) -> Celery:
+    """Register clusterkit's built-in tasks with ``app``, unless it has them, and return ``app``."""
     _register(app, probe.register)
     _register(app, calls.register)
     _register(app, errbacks.register, chord_bodies.guarded)
-    return attach(app, with_drills=True)
+    return app
 
 
 def _register(app: Celery, register: Any, *args: Any) -> None:
