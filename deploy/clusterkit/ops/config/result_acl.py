@@ -7,7 +7,7 @@ Parentheses enclose a selector, whose commands are allowed only on the selector'
 from dataclasses import dataclass, replace
 from typing import Final
 
-from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_keys
+from clusterkit.runtime.contract import counters, pauses, queue_watch, schedule_keys, store_keys
 from clusterkit.runtime.monitor import store_election
 lazy from clusterkit.ops.inventory.model import Cluster, Producer
 
@@ -105,12 +105,12 @@ _ROLES: Final = (
     ResultAcl(
         "flower",
         "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks,"
-        " samples the names, sizes and ages of all keys",
+        " samples the names, sizes and ages of all keys, records faults of the queues",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget)"
         f" +time (~{store_keys.HANGS} ~{_REVOKED} +zrange) (~{store_keys.CHORDS}* +zrange +mget)"
-        f" (~{store_keys.COMMITS} +hget) {_JOB_READER}"
+        f" (~{store_keys.COMMITS} +hget) {_JOB_READER} (~{queue_watch.PREFIX}* +set +del)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
         f"{_FIND_MASTER} +sentinel|ckquorum +sentinel|master +sentinel|slaves",
     ),

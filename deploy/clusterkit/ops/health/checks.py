@@ -22,7 +22,7 @@ from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.release.checks.rules import delivery
 lazy from clusterkit.ops.common.progress import Progress
-lazy from clusterkit.ops.health import delays, facts, metrics, probes, status, stores
+lazy from clusterkit.ops.health import facts, metrics, probes, status, stores
 lazy from clusterkit.ops.health.models import Hosts, ServiceStatus
 lazy from clusterkit.ops.health.preflight import broker, preflight
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -95,7 +95,7 @@ def status_of(
     """
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
     state = facts.query(cluster, hosts, deadline=deadline, report=report)
-    observed = (*state.observed, *stores.observe(state, read_logs), delays.observe(state))
+    observed = (*state.observed, *stores.observe(state, read_logs))
     return status.judge(replace(state, observed=observed))
 
 

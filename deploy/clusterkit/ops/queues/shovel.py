@@ -35,16 +35,19 @@ STATS_TIMEOUT: Final = 60.0
 LEVELS: Final = {level_name(level): level for level in reversed(range(DELAY_BITS))}
 
 
-def empty(
+def empty(  # noqa: PLR0913 - an option by name
     cluster: Cluster,
     queue: str,
     target: Cluster,
     route: Callable[[Message], tuple[str, int]],
     report: Callable[[str], None],
+    *,
+    only_present: bool = False,
 ) -> int:
     """Move all messages of ``queue`` to the cluster ``target``, and return their number.
 
-    ``route`` returns the new queue of a message, and its delay in seconds.
+    ``route`` returns the new queue of a message, and its delay in seconds. With ``only_present``, later
+    arrivals stay, because they may be the copies.
 
     Raises:
         ClusterUnreachableError, PublishTimeoutError: a connection was lost, or a message was not confirmed.
@@ -70,6 +73,8 @@ def empty(
                 publisher.move(copy, to, functools.partial(reader.remove, message), delay=delay)
                 moved += 1
                 report(f"{queue}: {moved} of {max(reader.ready, moved)} messages moved")
+            if only_present and moved >= reader.ready:
+                break
     return moved
 
 

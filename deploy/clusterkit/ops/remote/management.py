@@ -143,21 +143,8 @@ class Broker:
 
     def log_length(self, queue: str) -> int | None:
         """Return the entries in a quorum queue's log since its last snapshot, or None if that is unknown."""
-        leader = self._leader(queue)
-        if not isinstance(last := leader.get("Last Log Index"), int):
-            return None
-        snapshot = leader.get("Snapshot Index")
-        return last - (snapshot if isinstance(snapshot, int) else 0)
-
-    def log_index(self, queue: str) -> int | None:
-        """Return the number of the last entry in a quorum queue's log, or None if that is unknown."""
-        last = self._leader(queue).get("Last Log Index")
-        return last if isinstance(last, int) else None
-
-    def _leader(self, queue: str) -> dict[str, Any]:
-        reply = self._query(f"{self.scoped('queues/quorum')}/{quote(queue, safe='')}/status")
-        members = reply if isinstance(reply, list) else ()
-        return next((member for member in members if member.get("Raft State") == "leader"), {})
+        snapshot, last = statistics.log_of(self._query, self.vhost, queue)
+        return None if last is None else last - snapshot
 
     def _query(self, path: str) -> Any:
         try:

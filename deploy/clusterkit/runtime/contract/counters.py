@@ -150,6 +150,14 @@ class Crash(TypedDict):
     detail: str  # the signal, and the last memory size
 
 
+class Pinning(TypedDict):
+    """A task that has run for ``seconds``, and meanwhile keeps its queue's later messages on disk."""
+
+    task: str
+    id: str
+    seconds: int
+
+
 @dataclass(frozen=True)
 class Report:
     """The metrics that a worker node periodically stores. Field names are JSON keys: do not rename them."""
@@ -187,6 +195,8 @@ class Report:
     """Whether the node accepts a control command that is published to its own queue."""
     crashes: list[Crash] = field(default_factory=list)
     """The latest crashes of the last hour."""
+    pinning: dict[str, Pinning] = field(default_factory=dict)
+    """By queue: the oldest running task, unless the broker compacts its logs."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -33,6 +33,7 @@ from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.monitor import quorum_members
 from clusterkit.runtime.monitor.metrics import Metrics
+from clusterkit.runtime.monitor.queue_watch import QueueWatch
 from clusterkit.runtime.monitor.queues import statistics
 from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS, HttpApi
@@ -184,6 +185,7 @@ def main() -> None:
         threading.Thread(target=certificates.run, args=(ca_file,), daemon=True).start()
     registry = CollectorRegistry()
     broker = Broker(options["broker_api"], cluster.vhost, ca_file=options.get("broker_ca", ""))
+    threading.Thread(target=QueueWatch(store, broker).run, daemon=True).start()
     collector: Any = Metrics(
         store, broker, (*cluster.queues, DEAD_LETTERS), certificates, cluster.result_expires
     )

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import timeit
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime.contract import chord_records, counters, schedule_keys
+from clusterkit.runtime.contract import chord_records, counters, queue_watch, schedule_keys
 from clusterkit.runtime.contract.store_keys import WRITE_TEST
 from clusterkit.runtime.core.store import chord_state, hangs, node_reports, paused_queues
 from clusterkit.runtime.errors import ClusterkitError
@@ -29,7 +30,7 @@ from clusterkit.runtime.monitor.catalogue.observations import (
 )
 from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.tasks import MissedRuns, OverdueChords, Schedule
-from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
+from clusterkit.runtime.monitor.catalogue.topology import HeldMessages, OverdueDelays, RetainedLogs
 from clusterkit.runtime.monitor.catalogue.workers import Hangs
 from clusterkit.runtime.monitor.queues import health, statistics
 from clusterkit.runtime.monitor.queues.dead_message import readable
@@ -65,6 +66,8 @@ def of_store(store: redis.Redis) -> Iterator[object]:
     yield Hangs(hangs.read(store))
     yield missed_runs(store)
     yield overdue_chords(store)
+    yield overdue_delays(store)
+    yield RetainedLogs(_watched(store, queue_watch.RETAINED))
     deployer, lease = cast("list[bytes | None]", store.mget([counters.DEPLOYER, counters.DEPLOYER_LEASE]))
     if deployer is not None:
         yield Deployer(readable(deployer.decode(errors="replace")), is_alive=lease is not None)
@@ -86,6 +89,15 @@ def overdue_chords(store: redis.Redis) -> OverdueChords:
         tuple(readable(group_id) for group_id, record, _ in overdue if not record),
         overdue[0][2] if overdue else 0,
     )
+
+
+def overdue_delays(store: redis.Redis) -> OverdueDelays:
+    """Return the delay queues that the exporter has found overdue."""
+    return OverdueDelays(_watched(store, queue_watch.OVERDUE))
+
+
+def _watched(store: redis.Redis, key: str) -> Any:
+    return json.loads(cast("bytes | None", store.get(key)) or "{}")
 
 
 def write_test(store: redis.Redis) -> WriteTest:

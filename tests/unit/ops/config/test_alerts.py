@@ -314,6 +314,7 @@ CASES = (
         Case(alert, times, labels, f'clusterkit_problem{{id="{name}",subject="io"}} 1x39 stale')
         for alert, name, times, labels in (
             ("ClusterkitDelaysStopped", "delays-stopped", ("2m", "4m", "24m"), {}),
+            ("ClusterkitTaskFillsDisk", "task-fills-disk", ("0m", "2m", "24m"), {"subject": "io"}),
             ("ClusterkitDeadLettersBlocked", "dead-letters-blocked", ("9m", "11m", "24m"), {"subject": "io"}),
             ("ClusterkitDeploymentKilled", "deployment-killed", ("4m", "6m", "24m"), {}),
         )

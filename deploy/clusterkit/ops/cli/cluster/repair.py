@@ -25,8 +25,8 @@ def repair(
 ) -> None:
     """Bring the brokers and the result store back after a power cut or damage.
 
-    Shows each cause, the action and what can be lost, and asks before it acts. Changes nothing on a healthy
-    cluster. Needs only SSH access to a majority of the broker hosts.
+    Also releases overdue delayed tasks. Shows each cause, the action and what can be lost, and asks before it
+    acts. Changes nothing on a healthy cluster. Needs only SSH access to a majority of the broker hosts.
 
     Exits with 0 if the cluster is then healthy, 5 if a repair failed, or 7 if any problem remains, such as
     a host that is still down.

@@ -13,6 +13,7 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.catalogue import Finding, Severity, brokers, queues
+from clusterkit.runtime.monitor.queue_watch import MESSAGE_OVERHEAD
 from clusterkit.runtime.remedies import Manual
 lazy from clusterkit.ops.health.facts import ClusterState
 
@@ -26,8 +27,6 @@ _MB: Final = 10**6
 _LONG_LOG: Final = 50_000
 #: The same in bytes, for large messages. A queue truncates its log after about 64 MB, or 4,096 entries.
 _LARGE_LOG: Final = 256 * _MB
-#: Bytes that a waiting message takes in the log besides its body (docs/howto/sizing.md).
-_OVERHEAD: Final = 4_000
 #: A message's publish, its expiry or requeue, and its acknowledgement.
 _ENTRIES_PER_MESSAGE: Final = 3
 
@@ -66,7 +65,7 @@ def broker_near_limit(facts: ClusterState) -> Iterator[Finding]:
 def queue_fills_disk(facts: ClusterState) -> Iterator[Finding]:
     """Report queues that keep finished tasks on disk, behind a long task or an undeliverable message."""
     on_disk = max((host.queue_logs for host in facts.hosts.checked.values()), default=0)
-    kept = on_disk - sum(queue.size + _OVERHEAD * queue.messages for queue in facts.queues.values())
+    kept = on_disk - sum(queue.size + MESSAGE_OVERHEAD * queue.messages for queue in facts.queues.values())
     for name, entries in facts.log_lengths.items():
         queue = facts.queues[name]
         surplus = (entries or 0) - _ENTRIES_PER_MESSAGE * queue.messages

@@ -13,7 +13,7 @@ lazy from collections.abc import Callable, Iterator
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.health import checks
-from clusterkit.ops.operations.repair import brokers, lost_actions, store
+from clusterkit.ops.operations.repair import brokers, delays, lost_actions, store
 from clusterkit.ops.remote import actions, reachability, session
 from clusterkit.ops.state import audit, lock
 from clusterkit.runtime.contract import actions as contract
@@ -24,7 +24,7 @@ lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.operations.repair.step import Plan, Step
 lazy from clusterkit.ops.state.audit import AuditEntry
 
-REPAIRS: Final[tuple[Plan, ...]] = (brokers.plan, store.plan)
+REPAIRS: Final[tuple[Plan, ...]] = (brokers.plan, store.plan, delays.plan)
 #: Seconds for the other services to reconnect after a repair. The scheduler is the last to be active.
 _SETTLE_TIMEOUT: Final = checks.SCHEDULER_DEADLINE
 _POLL_INTERVAL: Final = 2.0

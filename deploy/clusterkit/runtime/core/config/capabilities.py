@@ -44,6 +44,8 @@ class Capabilities:
 
     A new member of that queue then works only until the node's next start (`enoent`, 3.10.8).
     """
+    compacts_logs: bool = False
+    """Whether a quorum queue frees the disk space of finished messages behind an unacknowledged one."""
 
 
 _SINCE_4_3 = Capabilities(
@@ -51,6 +53,7 @@ _SINCE_4_3 = Capabilities(
     forget_shrinks=True,
     priorities=32,
     priorities_with_delays=True,
+    compacts_logs=True,
     policy_keys=frozenset({"consumer-disconnected-timeout", "consumer-timeout"}),
 )
 #: 4.3.0 has delayed retries, but rejects their keys in a policy (rabbitmq-server #16395).

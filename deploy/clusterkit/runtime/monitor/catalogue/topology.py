@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.catalogue import alerts
@@ -13,14 +14,17 @@ from clusterkit.runtime.monitor.catalogue.model import ALL, Alert, Area, Finding
 from clusterkit.runtime.monitor.catalogue.observations import (
     Queues,
 )
+from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.health import list_names
-from clusterkit.runtime.remedies import Manual, Run
+from clusterkit.runtime.remedies import Manual, Repair, Run
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from clusterkit.runtime.contract.queue_watch import Overdue, Retained
     from clusterkit.runtime.monitor.catalogue.model import Facts
     from clusterkit.runtime.remedies import Remedy
 
@@ -55,9 +59,16 @@ class HeldMessages:
 
 @dataclass(frozen=True)
 class OverdueDelays:
-    """Delay queue that has kept a message for longer than its TTL -> the number of its messages."""
+    """The delay queues that have kept a message for longer than their TTL (`queue_watch`)."""
 
-    by_queue: dict[str, int]
+    by_queue: dict[str, Overdue]
+
+
+@dataclass(frozen=True)
+class RetainedLogs:
+    """The task queues that fill a broker's disk behind a long task (`queue_watch`)."""
+
+    by_queue: dict[str, Retained]
 
 
 @entry(Area.QUEUES, Run, explains=("dead-letters-blocked", "node-differs"), no_alert=_BY_HAND)
@@ -129,7 +140,14 @@ _DELAYS_STOPPED: Final = Alert(
     "page",
     "3m",
     "delayed tasks are not delivered",
-    "A delay queue has stopped forwarding, so countdowns and retries wait. No task is lost.",
+    "A delay queue keeps its due tasks, so countdowns and retries wait. No task is lost.",
+)
+_TASK_FILLS_DISK: Final = Alert(
+    "ClusterkitTaskFillsDisk",
+    "ticket",
+    "1m",
+    "a long task of queue {{ $labels.subject }} fills the broker's disk",
+    "The queue keeps all later messages. The task is stopped and requeued before the disk alarm.",
 )
 
 
@@ -166,17 +184,35 @@ def delays_stopped(facts: Facts) -> Iterator[Finding]:
         yield Finding(what, facts.setup.restart_broker(when="to restart its forwarding, "), "brokers")
 
 
-@entry(Area.QUEUES, Manual, no_alert="Only the status can check it.", blocks=False)
+@entry(Area.QUEUES, Repair, alerts=(_DELAYS_STOPPED,), blocks=False)
 def delays_overdue(facts: Facts) -> Iterator[Finding]:
-    """A delay queue of up to 8 s keeps its tasks too long, as after a broker's clock was set back."""
+    """A delay queue keeps its tasks too long, as after a broker's clock was set back."""
     if overdue := facts[OverdueDelays].by_queue:
+        count = sum(queue["messages"] for queue in overdue.values())
+        late = duration(max(queue["seconds"] for queue in overdue.values()))
         what = (
-            f"{counted(sum(overdue.values()), 'delayed task waits', 'delayed tasks wait')} behind an overdue"
-            f" one in {list_names([*overdue])}, as after a broker's clock was set back"
+            f"the delay queues are overdue by {late} or more, as after a broker's clock was set back:"
+            f" {counted(count, 'task waits', 'tasks wait')} in {list_names([*overdue])}"
         )
-        dump = facts.setup.run("queue dump", "celery.delayed", "delayed.jsonl")
-        load = facts.setup.run("queue load", "delayed.jsonl")
-        yield Finding(what, Manual(f"to release them, run `{dump}`, then `{load}`"), "brokers")
+        yield Finding(what, facts.setup.repair("--yes").worded("to release them, run"), "brokers")
+
+
+@entry(Area.QUEUES, Manual, alerts=(_TASK_FILLS_DISK,), blocks=False)
+def task_fills_disk(facts: Facts) -> Iterator[Finding]:
+    """Behind a long or hung task, its queue has taken a quarter of the room below a broker's disk alarm."""
+    for name, log in facts[RetainedLogs].by_queue.items():
+        task_id = readable(log["id"])
+        what = (
+            f"task {readable(log['task'])}[{task_id}] has run for {duration(log['seconds'])} on"
+            f" {logical(log['node'])}, so queue {name} keeps about {log['size'] // 10**6:,} MB of finished tasks"
+            f" on the broker's disk, and {log['room'] // 10**6:,} MB are left until the alarm"
+        )
+        stop = facts.setup.run("task revoke", task_id, "--terminate")
+        advice = (
+            f"the task is requeued before the alarm, and starts again. If it hangs, run `{stop}` and set a"
+            " `time_limit`; otherwise give it a queue of its own"
+        )
+        yield Finding(what, Manual(advice), name)
 
 
 @entry(Area.QUEUES, Manual, alerts=(_DEAD_LETTERS_BLOCKED,), is_symptom=True)

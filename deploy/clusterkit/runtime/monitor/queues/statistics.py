@@ -237,6 +237,15 @@ def with_samples(queues: Mapping[str, Queue], get: Callable[[str], Any], vhost: 
     }
 
 
+def log_of(query: Callable[[str], Any], vhost: str, name: str) -> tuple[int, int | None]:
+    """Return the indexes of the last snapshot and entry in a quorum queue's log; the latter None if unknown."""
+    reply = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
+    members = reply if isinstance(reply, list) else ()
+    leader: dict[str, Any] = next((each for each in members if each.get("Raft State") == "leader"), {})
+    snapshot, last = leader.get("Snapshot Index"), leader.get("Last Log Index")
+    return snapshot if isinstance(snapshot, int) else 0, last if isinstance(last, int) else None
+
+
 def memberships(queues: Iterable[Queue]) -> list[dict[str, Any]]:
     """Return ``queues`` for `quorum_members`, which also runs on hosts where it cannot import `Queue`."""
     known = (queue for queue in queues if queue.online is not None)

@@ -32,6 +32,7 @@ from clusterkit.runtime.util import host_capacity
 from clusterkit.runtime.worker.node import occupancy, running, stalls
 from clusterkit.runtime.worker.node.workload import slot_usage
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, is_consuming
+from clusterkit.runtime.worker.settle import long_runs
 
 logger = get_logger(__name__)
 
@@ -71,6 +72,12 @@ class Reporter:
         elif consumer.timer is not None:  # an empty timer is falsy
             consumer.timer.call_repeatedly(counts.INTERVAL, self.report)
             consumer.timer.call_repeatedly(_PROMPT_INTERVAL, self._write_promptly)
+            if not versions.DEGRADED:
+                consumer.timer.call_repeatedly(counts.INTERVAL, self._requeue_long_runs)
+
+    def _requeue_long_runs(self) -> None:
+        if self._backoff.is_over():
+            long_runs.requeue(self._store, self._consumer.pool)
 
     def _run(self) -> None:
         while True:
@@ -138,6 +145,7 @@ class Reporter:
             started=_STARTED,
             direct=True,
             crashes=counters.crashes(),
+            pinning=long_runs.oldest(),
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         occupants = self._occupancy.measure(of_all_names)
