@@ -37,6 +37,10 @@ _HANDSHAKE_ERRORS: Final = (ssl.SSLError, ConnectionResetError)
 _DAY: Final = timedelta(days=1)
 
 
+class _ClosedPortError(OSError):
+    """No TCP connection was made. The kernel accepts one even for a busy server."""
+
+
 @dataclass(frozen=True)
 class ServedCertificate:
     """The certificate that a server on ``host`` presents. ``error`` is set if fetching it failed."""
@@ -49,6 +53,8 @@ class ServedCertificate:
     error: str = ""
     handshake_fails: bool = False
     """Whether the server has twice accepted the connection, and then ended the TLS handshake."""
+    is_closed: bool = False
+    """Whether a connection was refused, or its first packet got no answer."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +87,17 @@ class Certificates:
             for expiry in sorted({certificate.expiry for certificate in self.served if certificate.expiry})
         }
         failed = tuple((each.host, each.server, each.error) for each in self.served if each.handshake_fails)
-        return Expiries(self.now, RENEW_BEFORE, self.ca_expiry, served, self._names(self.untrusted()), failed)
+        open_ports = [each for each in self.served if each.expiry]
+        # If no host serves that port to this machine, or the host serves none, the cause is another.
+        closed = tuple(
+            (each.host, each.server, each.error)
+            for each in self.served
+            if each.is_closed
+            and any(other.server == each.server for other in open_ports)
+            and any(other.host == each.host for other in open_ports)
+        )
+        untrusted = self._names(self.untrusted())
+        return Expiries(self.now, RENEW_BEFORE, self.ca_expiry, served, untrusted, failed, closed)
 
     def _names(self, certificates: Iterable[ServedCertificate]) -> str:
         servers = defaultdict(list)
@@ -239,7 +255,9 @@ def _query(
             certificate = fetch()
     except OSError as error:
         text, fails = error.strerror or str(error), isinstance(error, _HANDSHAKE_ERRORS)
-        return ServedCertificate(host, name, error=text, handshake_fails=fails)
+        return ServedCertificate(
+            host, name, error=text, handshake_fails=fails, is_closed=isinstance(error, _ClosedPortError)
+        )
     trusted = not cas or any(_issued(certificate, ca) for ca in cas)
     return ServedCertificate(host, name, certificate.not_valid_after_utc, trusted)
 
@@ -249,10 +267,11 @@ def _presented(address: str, port: int, timeout: float) -> x509.Certificate:
     # Not create_default_context(): loading the system's CAs is slow.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with (
-        socket.create_connection((address, port), timeout=timeout) as plain,
-        context.wrap_socket(plain) as encrypted,
-    ):
+    try:
+        plain = socket.create_connection((address, port), timeout=timeout)
+    except (ConnectionRefusedError, TimeoutError) as error:
+        raise _ClosedPortError(f"port {port}: {error.strerror or error}") from error
+    with plain, context.wrap_socket(plain) as encrypted:
         return x509.load_der_x509_certificate(encrypted.getpeercert(binary_form=True) or b"")
 
 

@@ -22,10 +22,10 @@ from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.release.checks.rules import delivery
 lazy from clusterkit.ops.common.progress import Progress
-lazy from clusterkit.ops.health import facts, metrics, probes, status, stores
+lazy from clusterkit.ops.health import facts, metrics, probes, start_errors, status, stores
 lazy from clusterkit.ops.health.models import Hosts, ServiceStatus
 lazy from clusterkit.ops.health.preflight import broker, preflight
-lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.inventory.model import Cluster, WorkerNode
 lazy from clusterkit.ops.remote import logs
 lazy from clusterkit.runtime.contract.manifest import Manifest
 
@@ -95,7 +95,8 @@ def status_of(
     """
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
     state = facts.query(cluster, hosts, deadline=deadline, report=report)
-    observed = (*state.observed, *stores.observe(state, read_logs))
+    errors = start_errors.observe(cluster, state.hosts.services, read_logs)
+    observed = (*state.observed, *stores.observe(state, read_logs), errors)
     return status.judge(replace(state, observed=observed))
 
 
@@ -139,17 +140,19 @@ def check(cluster: Cluster, deadline: float) -> probes.Probes:
     return probes.probe(session.operator_app(cluster), cluster, deadline=deadline, nodes=nodes)
 
 
-def verify(
+def verify(  # noqa: PLR0913 - an option by name
     cluster: Cluster,
     progress: Progress,
     advice: Callable[[probes.Probes], str],
     but: Collection[str] = (),
     watch: Callable[[Collection[str]], None] = lambda _: None,
+    *,
+    nodes: list[tuple[str, WorkerNode]] | None = None,
 ) -> probes.Probes:
     """Check that every worker node runs a test task from each of its queues, at the end of a deployment.
 
     ``advice`` returns the next step to show if some nodes did not answer. The queues in ``but`` are skipped.
-    `probes.probe` describes ``watch``.
+    `probes.probe` describes ``watch`` and ``nodes``.
 
     Raises:
         ClusterUnhealthyError: a worker node did not answer.
@@ -158,7 +161,14 @@ def verify(
     app = session.operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
     result = probes.probe(
-        app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, but=but, accept_busy=True, watch=watch
+        app,
+        cluster,
+        deadline=PROBE_DEADLINE,
+        report=progress.doing,
+        but=but,
+        accept_busy=True,
+        watch=watch,
+        nodes=nodes,
     )
     if not result.complete:
         raise ClusterUnhealthyError(

@@ -27,7 +27,16 @@ from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import dev_session
 from clusterkit.runtime.monitor.broker_phase import Phase
 from clusterkit.runtime.monitor.catalogue.broker_phases import Phases
-from clusterkit.runtime.monitor.catalogue.hosts import Suspended, WriteErrors
+from clusterkit.runtime.monitor.catalogue.healing import Boots
+from clusterkit.runtime.monitor.catalogue.hosts import (
+    KernelKill,
+    KernelKills,
+    LostNames,
+    NoInodes,
+    Suspended,
+    WriteErrors,
+)
+from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util import host_capacity
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.remote.timings import TaskRun
@@ -55,6 +64,14 @@ _DISK: Final = re.compile(r"^\S+ +(\d+) +\d+ +(\d+) +\d+% +(/[^\r\n]*)", re.MULT
 _WRITE_ERROR: Final = re.compile(
     r"^touch: .*'(/.*)': (Read-only file system|Input/output error)", re.MULTILINE
 )
+#: A line of `stat`: the free and all inodes, and the path. Btrfs has no limit, and reports 0 of 0.
+_INODES: Final = re.compile(r"^inodes=(\d+)/([1-9]\d*) (/[^\r\n]*)", re.MULTILINE)
+_FEW_INODES: Final = 10
+_LOST_NAMES: Final = re.compile(r"^names=lost", re.MULTILINE)
+_BOOT: Final = re.compile(r"^UserspaceTimestamp=@(\d+)", re.MULTILINE)
+#: The kernel's lines about a kill for lack of memory (mm/oom_kill.c). The first has a rate limit.
+_KILLED_SERVICE: Final = re.compile(r" oom-kill:.*task_memcg=\S*/clusterkit-([\w.-]+)\.service.*,pid=(\d+)")
+_KILL: Final = re.compile(r"^(\d+)\.\d+ .*: Killed process (\d+) \((.*)\) .*anon-rss:(\d+)kB", re.MULTILINE)
 #: What ssh and Ansible report when a host accepted the connection and then took too long.
 _SLOW: Final = re.compile(r"timed out during banner exchange|waiting for privilege escalation")
 #: The slot mark of a replaced service (clusterkit_slots.py), and its possible states after it exits.
@@ -144,8 +161,33 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             Suspended(
                 tuple((host, int(pid)) for host, text in complete.items() for pid in _SUSPENDED.findall(text))
             ),
+            *_of_systems(complete, has_names=cluster.has_ca),
         ),
     )
+
+
+def _of_systems(outputs: dict[str, str], *, has_names: bool) -> Iterator[object]:
+    """Yield the facts about each host's operating system."""
+    boots = {host: _BOOT.search(text) for host, text in outputs.items()}
+    ages = {host: _clock(outputs[host]) - int(boot[1]) for host, boot in boots.items() if boot}
+    yield Boots({host: age for host, age in ages.items() if age >= 0})  # the clock may have been set back
+    yield LostNames(tuple(host for host, text in outputs.items() if has_names and _LOST_NAMES.search(text)))
+    yield NoInodes(
+        {
+            host: path
+            for host, text in outputs.items()
+            for free, _, path in reversed(_INODES.findall(text))
+            if int(free) < _FEW_INODES
+        }
+    )
+    yield KernelKills(tuple(kill for host, text in outputs.items() for kill in _kills(host, text)))
+
+
+def _kills(host: str, output: str) -> Iterator[KernelKill]:
+    services = {pid: name for name, pid in _KILLED_SERVICE.findall(output)}
+    for at, pid, program, kib in _KILL.findall(output):
+        age = max(_clock(output) - int(at), 0)
+        yield KernelKill(host, readable(program), services.get(pid, ""), int(kib) // 1024, age)
 
 
 def _phase(output: str) -> Phase:

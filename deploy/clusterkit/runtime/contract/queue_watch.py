@@ -11,8 +11,6 @@ PREFIX: Final = f"{store_keys.COUNTS}:watch:"
 OVERDUE, RETAINED = f"{PREFIX}overdue", f"{PREFIX}retained"
 #: Seconds until the keys expire.
 KEPT: Final = 30
-#: Seconds for which a task must have run before it is reported or requeued.
-LONG_RUN: Final = 60
 
 
 class Overdue(TypedDict):

@@ -24,7 +24,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime.contract import queue_watch
-from clusterkit.runtime.contract.queue_watch import LONG_RUN, Overdue, Retained
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.monitor.queues import statistics
@@ -35,6 +34,7 @@ if TYPE_CHECKING:
     import redis
 
     from clusterkit.runtime.contract.counters import Report
+    from clusterkit.runtime.contract.queue_watch import Overdue, Retained
     from clusterkit.runtime.monitor.observe import Broker
     from clusterkit.runtime.monitor.queues.statistics import Node, Queue
 
@@ -50,12 +50,14 @@ _LONGEST_GAP: Final = 60
 MESSAGE_OVERHEAD: Final = 4_000
 #: Bytes that any queue may keep: RabbitMQ truncates a log only after about this much.
 _NORMAL_SIZE: Final = 64 * 10**6
+#: Seconds for which a task must have run before it is reported or requeued.
+_LONG_RUN: Final = 60
 #: The shares of the room below the disk alarm at which a queue is reported, and its long tasks are requeued.
 _REPORT_AT, _REQUEUE_AT = 0.25, 0.75
 
 
 class DelayWatch:
-    """Finds overdue delay queues. ``log_index`` returns a queue's last log entry, or None if it is unknown."""
+    """Finds overdue delay queues. ``log_index`` returns a queue's last log entry, or None if unknown."""
 
     def __init__(self, log_index: Callable[[str], int | None]) -> None:
         self._log_index = log_index
@@ -92,8 +94,10 @@ class DelayWatch:
 class _Sample(NamedTuple):
     at: float
     acknowledged: int
-    passed: float
-    """The estimated bytes of all messages that were acknowledged while the queue was watched."""
+    passed: int
+    """The messages that were acknowledged while the queue was watched. A restart does not reset this."""
+    body: float
+    """The largest average size of the bodies so far. Most samples miss the messages of quick tasks."""
     free: dict[str, int]
 
 
@@ -120,7 +124,9 @@ class DiskWatch:
         }
         # A missing report must not erase the samples of a task that still runs.
         self._samples = {
-            name: samples for name, samples in self._samples.items() if name in queues and _is_held(queues[name])
+            name: samples
+            for name, samples in self._samples.items()
+            if name in queues and _is_held(queues[name])
         }
         retained: dict[str, Retained] = {}
         for name, (node, task) in oldest.items():
@@ -129,25 +135,32 @@ class DiskWatch:
             first, last = self._sample(queues[name], free, task["seconds"])
             broker = min(usage, key=lambda each: free[each] - usage[each]["disk_free_limit"])
             room = free[broker] - usage[broker]["disk_free_limit"]
-            size = round(min(last.passed - first.passed, first.free.get(broker, 0) - free[broker]))
-            if size < _NORMAL_SIZE or task["seconds"] < LONG_RUN or size < _REPORT_AT * (size + room):
+            estimate = (last.passed - first.passed) * (MESSAGE_OVERHEAD + last.body)
+            size = round(min(estimate, first.free.get(broker, 0) - free[broker]))
+            if size < _NORMAL_SIZE or task["seconds"] < _LONG_RUN or size < _REPORT_AT * (size + room):
                 continue
             # During an alarm, the broker takes no copy. Later tasks would keep the log for almost as long.
             is_due = room > 0 and size >= _REQUEUE_AT * (size + room)
-            after = max(task["seconds"] // 2, LONG_RUN) if is_due else None
-            retained[name] = {**task, "node": node, "size": size, "room": max(room, 0), "requeue_after": after}
+            after = max(task["seconds"] // 2, _LONG_RUN) if is_due else None
+            retained[name] = {
+                **task,
+                "node": node,
+                "size": size,
+                "room": max(room, 0),
+                "requeue_after": after,
+            }
         return retained
 
     def _sample(self, queue: Queue, free: dict[str, int], seconds: float) -> tuple[_Sample, _Sample]:
         """Record a sample of ``queue``. Return the first sample of the last ``seconds``, and the new one."""
         samples, now = self._samples.setdefault(queue.name, []), time.monotonic()
-        passed = 0.0
+        passed, body = 0, queue.size / max(queue.messages - 1, 1)  # the long task may have a small one
         if samples:
-            count = max(queue.acknowledged - samples[-1].acknowledged, 0)  # a restart resets the counter
-            passed = samples[-1].passed + count * (MESSAGE_OVERHEAD + queue.size / max(queue.messages, 1))
+            passed = samples[-1].passed + max(queue.acknowledged - samples[-1].acknowledged, 0)
+            body = max(body, samples[-1].body)
         if samples[2:] and now - samples[-2].at < _LONGEST_GAP:
             samples.pop()
-        samples.append(_Sample(now, queue.acknowledged, passed, free))
+        samples.append(_Sample(now, queue.acknowledged, passed, body, free))
         del samples[: bisect.bisect_left(samples, now - seconds, key=attrgetter("at"))]
         return samples[0], samples[-1]
 

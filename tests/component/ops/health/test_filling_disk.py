@@ -1,12 +1,16 @@
-"""The doctor names what keeps a real quorum queue from truncating its log, and its remedy works."""
+"""What keeps a real quorum queue from truncating its log is named, and is removed."""
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import amqp
@@ -19,11 +23,14 @@ from clusterkit.ops.health.doctor import broker, doctor
 from clusterkit.ops.queues import removal
 from clusterkit.ops.remote import management
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.core.store import node_reports
+from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
-from clusterkit.runtime.monitor.catalogue import Finding
+from clusterkit.runtime.monitor import observe, queue_watch
+from clusterkit.runtime.monitor.catalogue import Facts, Finding, diagnose
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
-from tests.support.harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
+from tests.support.harness import ENVIRONMENT, PIDBOX, WAIT_TIMEOUT, eventually
 
 #: RabbitMQ truncates a log after 4,096 entries at the earliest.
 MESSAGES = 10_000
@@ -32,11 +39,17 @@ import pathlib, time, celery
 
 app = celery.Celery("shop")
 
-@app.task
-def export():
+@app.task(bind=True)
+def export(task):
+    if task.request.delivery_info["redelivered"]:
+        return "again"
     pathlib.Path("started").touch()
-    while not pathlib.Path("finish").exists():
+    while True:
         time.sleep(0.1)
+
+@app.task
+def quick():
+    pass
 """
 
 
@@ -85,12 +98,11 @@ def wait_until_truncated(live: LiveCluster, queue: str) -> None:
     eventually(lambda: api.log_length(queue) in range(MESSAGES), what="the log is truncated", every=1)
 
 
-def test_names_the_long_task_behind_which_a_queue_fills_the_disk(
-    live: LiveCluster, channel: Any, tmp_path: Path
-) -> None:
-    (tmp_path / "shop.py").write_text(APP)
+@contextlib.contextmanager
+def hanging(live: LiveCluster, folder: Path, pool: str) -> Iterator[Any]:
+    """Start a worker with two slots, and yield the result of a task whose first run never ends."""
+    (folder / "shop.py").write_text(APP)
     variables = {"CLUSTERKIT_APP": "shop:app", CONFIG_VARIABLE: str(live.home / "worker" / "cluster.json")}
-    options = ["-Q", "cpu", "-n", "cpu@localhost", "-P", "threads", "-c", "1", "--prefetch-multiplier", "1"]
     command = [
         sys.executable,
         "-m",
@@ -101,19 +113,57 @@ def test_names_the_long_task_behind_which_a_queue_fills_the_disk(
         "--without-gossip",
         "--without-mingle",
     ]
-    task_id = live.producer().send_task("shop.export", queue="cpu").id
-    with subprocess.Popen([*command, *options], cwd=tmp_path, env=ENVIRONMENT | variables) as worker:
+    command += ["-Q", "cpu", "-n", "cpu@localhost", "-P", pool, "-c", "2", "--prefetch-multiplier", "1"]
+    result = live.producer().send_task("shop.export", queue="cpu")
+    with subprocess.Popen(command, cwd=folder, env=ENVIRONMENT | variables, start_new_session=True) as worker:
         try:
-            eventually((tmp_path / "started").exists, what="the task runs", needs=[worker])
-            pass_messages(channel, EXCHANGE, "cpu", "cpu")
-            finding = finding_with(live, f"shop.export[{task_id}]")
-            assert finding.what.startswith("queue cpu ")
-            assert finding.seen.endswith("on cpu@localhost")
-            assert finding.fix.startswith("let the task finish")
-            (tmp_path / "finish").touch()
-            wait_until_truncated(live, "cpu")
+            eventually((folder / "started").exists, what="the task runs", needs=[worker])
+            yield result
         finally:
-            worker.kill()
+            os.killpg(worker.pid, signal.SIGKILL)
+    with live.producer().connection_for_write() as connection:
+        connection.default_channel.queue_delete(f"cpu@localhost{PIDBOX}")
+
+
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("threads", "gevent"))]
+)
+def test_names_and_requeues_the_long_task_behind_which_a_queue_fills_the_disk(
+    live: LiveCluster, channel: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pool: str
+) -> None:
+    monkeypatch.setattr(queue_watch, "_NORMAL_SIZE", 1)
+    monkeypatch.setattr(queue_watch, "_LONG_RUN", 1)
+    real, disk = live.broker(), {"disk_free": 10**9, "disk_free_limit": 1_000}
+    nodes = (SimpleNamespace(name="rabbit", usage=disk),)
+    broker = SimpleNamespace(vhost=real.vhost, queues=real.queues, query=real.query, nodes=lambda: nodes)
+
+    def findings() -> list[Finding]:
+        live.producer().send_task("shop.quick", queue="cpu")
+        watch.check()
+        return diagnose(Facts(*observe.of_store(store)))
+
+    def is_reported() -> bool:
+        return any(report.pinning for report in node_reports.read(store).values())
+
+    with hanging(live, tmp_path, pool) as result, store_client(live.file("flower"), retry_for=0) as store:
+        watch = queue_watch.QueueWatch(store, broker)
+        live.producer().control.cancel_consumer("cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT)
+        pass_messages(channel, EXCHANGE, "cpu", "cpu")
+        finding = finding_with(live, f"shop.export[{result.id}]")
+        assert finding.what.startswith("queue cpu ")
+        assert finding.seen.endswith("on cpu@localhost")
+
+        live.producer().control.add_consumer("cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT)
+        eventually(is_reported, what="the node reports the task", every=0.5)
+        assert findings() == []
+        disk["disk_free"] = 1_001
+        (finding,) = eventually(findings, what="the status names the task", every=1)
+        assert finding.id == "task-fills-disk"
+        assert finding.what.startswith(f"task shop.export[{result.id}] has run for ")
+        eventually(lambda: watch.check() or result.successful(), what="the task runs again", every=1)
+        assert result.get() == "again"
+        wait_until_truncated(live, "cpu")
+        eventually(lambda: not findings(), what="the problem ends", every=1)
 
 
 def test_names_the_deleted_queue_behind_which_a_delay_queue_fills_the_disk(

@@ -1,7 +1,8 @@
-"""Release the delayed tasks that wait behind an overdue one, by sending each again with its remaining delay."""
+"""Release the tasks of overdue delay queues, by sending each again with its remaining delay."""
 
 import time
 from functools import partial
+from typing import Final
 lazy from collections.abc import Collection
 
 from redis.exceptions import RedisError
@@ -22,7 +23,7 @@ lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.queues.transport import Message
 
 #: Seconds to wait for the result store.
-_TIMEOUT = 3.0
+_TIMEOUT: Final = 3.0
 
 
 def plan(cluster: Cluster) -> list[Step]:

@@ -17,7 +17,8 @@ from clusterkit.ops.operations.scaling import drain
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
-lazy from clusterkit.ops.inventory.model import Cluster, Group
+from clusterkit.runtime.monitor.catalogue.hosts import node_of
+lazy from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
 lazy from clusterkit.ops.remote.outcomes import Outcome
 
 _SERVERS: Final[frozendict[Group, str]] = frozendict({"brokers": "broker", "results": "result store"})
@@ -91,9 +92,21 @@ def start(cluster: Cluster, host: str, console: Console) -> Maintained:
     with locked_progress(cluster, f"start {host}", phases, console) as progress:
         outcome = playbook.run(cluster, "host_start", _variables(cluster, host), progress)
         drain.resume_consuming(cluster, host)
-        checks.verify(cluster, progress, partial(problems.probe_advice, cluster))
+        checks.verify(
+            cluster, progress, partial(problems.probe_advice, cluster), nodes=_probed(cluster, host)
+        )
         checks.verify_scheduler(cluster, progress, cluster.command("logs", "--service", "scheduler"))
         return Maintained(host, _affected(outcome), progress.seconds)
+
+
+def _probed(cluster: Cluster, host: str) -> list[tuple[str, WorkerNode]]:
+    """Return the worker nodes of ``host``, and those that run elsewhere. Each host needs its own start."""
+    running = {node_of(service) for service in checks.services(cluster) if service.state == "running"}
+    return [
+        (name, node)
+        for name, node in cluster.expected_nodes()
+        if name in running or name.endswith(f"@{host}")
+    ]
 
 
 def _check_name(cluster: Cluster, host: str) -> None:

@@ -6,15 +6,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from clusterkit.runtime.monitor.broker_phase import Phase
+from clusterkit.runtime.monitor.broker_phase import PATIENCE, Phase
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, entry
-from clusterkit.runtime.monitor.catalogue.observations import Brokers
+from clusterkit.runtime.monitor.catalogue.observations import Brokers, Services, Unreachable
 from clusterkit.runtime.remedies import Heals, Manual, Repair
 
 #: What the other brokers and the status say about a node that does not serve.
-_SYMPTOMS: Final = ("broker-down", "broker-cut-off", "broker-unreachable")
+_SYMPTOMS: Final = ("broker-down", "broker-cut-off", "broker-unreachable", "port-closed")
 _ALERTS: Final = (alerts.BROKER_MISSING,)
+#: Seconds after a broker's start in which its healer may not have recorded the new phase yet.
+_UNRECORDED: Final = 60
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,10 @@ def brokers_waiting(facts: Facts) -> Iterator[Finding]:
     if is_blocked:
         yield Finding(
             f"the brokers on {', '.join(waiting)} do not start, because they wait for {', '.join(absent)}",
-            facts.setup.repair("--yes").worded(f"start {', '.join(absent)}, or run"),
+            facts.setup.repair("--yes").worded(
+                f"after {PATIENCE} s they start by themselves, if they know which of them ran longest. To end"
+                f" the wait, start {', '.join(absent)}, or run"
+            ),
             "brokers",
             affects=ALL,
         )
@@ -93,9 +98,26 @@ def broker_database_stopped(facts: Facts) -> Iterator[Finding]:
             yield _about(facts, host, "runs, but its database has stopped", advice)
 
 
+def _just_started(facts: Facts) -> list[str]:
+    """Return the hosts whose broker has just started and does not serve, although no phase says why."""
+    brokers, phases = facts.get(Brokers), facts[Phases].by_host
+    if brokers:
+        absent = {facts.setup.broker_hosts.get(node.name) for node in brokers.nodes if not node.running}
+    else:
+        absent = set(phases) if "brokers" in (facts.get(Unreachable) or Unreachable()).errors else set()
+    return [
+        service.host
+        for service in (facts.get(Services) or Services(())).all
+        if (service.name, service.state) == ("rabbitmq", "running")
+        and service.uptime < _UNRECORDED
+        and service.host in absent
+        and phases.get(service.host) in {Phase.UNKNOWN, Phase.SERVING}
+    ]
+
+
 @entry(Area.BROKER, Heals, explains=_SYMPTOMS, alerts=_ALERTS)
 def broker_booting(facts: Facts) -> Iterator[Finding]:
     """A broker is starting."""
     advice = Heals(f"wait; if it takes more than a few minutes, read `{facts.setup.logs('rabbitmq')}`")
-    for host in _hosts_in(facts, Phase.BOOTING):
+    for host in (*_hosts_in(facts, Phase.BOOTING), *_just_started(facts)):
         yield _about(facts, host, "is starting", advice)

@@ -9,6 +9,7 @@ from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
+    Deployments,
     Queues,
     Services,
     Unreachable,
@@ -120,6 +121,24 @@ def broker_partitioned(facts: Facts) -> Iterator[Finding]:
         if node.running and (peers := ", ".join(node.partitioned_from)):
             what = f"broker node {node.name} reports a partition from {peers}"
             yield _of_node(facts, node.name, what, Heals(_REJOINS))
+
+
+@entry(
+    Area.BROKER,
+    Run,
+    Heals,
+    explains=("queue-replicas-down", "port-closed"),
+    alerts=(alerts.QUEUE_REPLICAS_DOWN,),
+)
+def broker_in_maintenance(facts: Facts) -> Iterator[Finding]:
+    """A broker node is in maintenance mode, as after an interrupted restart, so it takes no clients."""
+    for node in facts[Brokers].nodes:
+        if node.running and node.in_maintenance and (host := facts.setup.broker_hosts.get(node.name)):
+            remedy: Remedy = facts.setup.run("host start", host).worded()
+            if command := (facts.get(Deployments) or Deployments()).other_command:
+                remedy = Heals(f"wait for {command}")
+            what = f"broker node {node.name} is in maintenance mode, so it takes no clients"
+            yield Finding(what, remedy, node.name, host, (host, UNKNOWN))
 
 
 @entry(Area.BROKER, Run, Manual, no_alert="It follows a change of the inventory.")

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from clusterkit.runtime.monitor.catalogue.model import Facts
 
 _UNREACHABLE: Final = ("broker-unreachable", "store-unreachable", "node-silent", "service-not-working")
+#: Seconds that a server may need to open its ports.
+_START: Final = 60
 #: A TLS server -> its service. Flower's proxy has a check of its own.
 _SERVICES: Final = {
     "amqp": "rabbitmq",
@@ -39,6 +41,8 @@ class Expiries:
     """The names of the servers whose issuer is not one of the cluster's CAs."""
     failed_handshakes: tuple[tuple[str, str, str], ...] = ()
     """The host, name and error of each server that accepts a connection, but no TLS handshake."""
+    closed_ports: tuple[tuple[str, str, str], ...] = ()
+    """The same for each that accepts no connection, although its host and its peers do."""
 
     def is_due(self, expiry: datetime | None) -> bool:
         """Return whether ``expiry`` is known, and near."""
@@ -108,6 +112,24 @@ def handshake_fails(facts: Facts) -> Iterator[Finding]:
         what = f"service {service} on {host} completes no TLS handshake ({'; '.join(texts)})"
         advice = f"read `{logs}`; if its certificate or key is damaged, run `{_renewal(facts)}`"
         yield Finding(what, Manual(advice), f"{service}@{host}", host)
+
+
+@entry(Area.SERVICES, Manual, no_alert="Only the status checks it.", blocks=False)
+def port_closed(facts: Facts) -> Iterator[Finding]:
+    """A broker or a result store runs, but one of its ports accepts no connection."""
+    started = {
+        (service.host, service.name)
+        for service in facts[Services].all
+        if service.state == "running" and service.uptime > _START
+    }
+    for host, server, error in facts[Expiries].closed_ports:
+        if (host, service := _SERVICES.get(server, "")) in started:
+            what = f"service {service} on {host} runs, but accepts no connection ({server}, {error})"
+            advice = (
+                f"look for a rule that blocks the port, with `nft list ruleset` on {host} and in the"
+                f" network's firewall; otherwise read `{facts.setup.logs(service)}`"
+            )
+            yield Finding(what, Manual(advice), f"{service}@{host}", host)
 
 
 @entry(Area.CERTIFICATES, Manual, severity=Severity.REMARK)

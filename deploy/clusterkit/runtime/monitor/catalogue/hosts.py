@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, add, entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     NO_ANSWER,
     RETIRING,
@@ -17,7 +17,9 @@ from clusterkit.runtime.monitor.catalogue.observations import (
     Services,
     Unreachable,
 )
+from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.remedies import Manual, Run
+from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -48,6 +50,45 @@ class WriteErrors:
     """Host -> the path and the error of a test write that its file system has refused."""
 
     by_host: dict[str, str]
+
+
+@dataclass(frozen=True)
+class NoInodes:
+    """Host -> a path whose file system can create no more files."""
+
+    by_host: dict[str, str]
+
+
+@dataclass(frozen=True)
+class LostNames:
+    """The hosts whose /etc/hosts lacks the cluster's block."""
+
+    hosts: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class KernelKill:
+    """A process of ``mib`` MiB that the kernel killed ``age`` seconds ago. ``service`` is "" if unknown."""
+
+    host: str
+    program: str
+    service: str
+    mib: int
+    age: int
+
+
+@dataclass(frozen=True)
+class KernelKills:
+    """The last hour's kills for lack of memory, each host's oldest first."""
+
+    all: tuple[KernelKill, ...]
+
+
+@dataclass(frozen=True)
+class StartErrors:
+    """`service@host` -> the last error of the operating system in the log of a service that keeps exiting."""
+
+    by_service: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -154,6 +195,55 @@ def disk_read_only(facts: Facts) -> Iterator[Finding]:
         yield Finding(f"host {host} cannot write to its disk ({error})", advice, host, affects=affects)
 
 
+@entry(
+    Area.HOSTS,
+    Manual,
+    explains=("service-down", "broker-database-stopped", "queue-replicas-down", "store-rejects-writes"),
+    no_alert="Only the status checks it.",
+)
+def inodes_exhausted(facts: Facts) -> Iterator[Finding]:
+    """A host cannot create files, because a file system has no free inodes."""
+    for host, path in facts[NoInodes].by_host.items():
+        advice = f"delete files on the host; `du --inodes -xd3 {path} | sort -n | tail` shows where most are"
+        yield Finding(f"host {host} cannot create files in {path}: no inodes are left", Manual(advice), host)
+
+
+@entry(
+    Area.HOSTS,
+    Run,
+    explains=(*_OF_SERVICE, "service-down", "service-not-working", "broker-cut-off"),
+    no_alert="It follows a change by hand.",
+)
+def host_names_lost(facts: Facts) -> Iterator[Finding]:
+    """A host's /etc/hosts has lost the servers' names, so its services cannot reconnect."""
+    remedy = facts.setup.up.worded(
+        "turn off whatever rewrites it, such as cloud-init's `manage_etc_hosts`; run"
+    )
+    for host in facts[LostNames].hosts:
+        what = f"/etc/hosts on {host} has lost the cluster's names, so its services cannot reconnect"
+        yield Finding(what, remedy, host)
+
+
+def _of_kill(kill: KernelKill) -> str:
+    whose = f" of service {kill.service}" if kill.service else ""
+    return f"{kill.program}{whose} at {kill.mib:,} MiB, {duration(kill.age)} ago"
+
+
+@entry(Area.HOSTS, Manual, severity=Severity.REMARK)
+def kernel_killed(facts: Facts) -> Iterator[Finding]:
+    """A host's kernel has killed a process in the last hour, for lack of memory."""
+    kills = facts[KernelKills].all
+    advice = Manual("set `memory_max` on the host's worker nodes, lower their `concurrency`, or add memory")
+    for host in dict.fromkeys(kill.host for kill in kills):
+        own = [kill for kill in kills if kill.host == host]
+        latest = {kill.service or kill.program: kill for kill in own}
+        what = (
+            f"the kernel of {host} killed {counted(len(own), 'process', 'processes')} for lack of memory in"
+            f" the last hour: {'; '.join(map(_of_kill, latest.values()))}"
+        )
+        yield Finding(what, advice, host)
+
+
 add(Entry("disk-fills", Area.HOSTS, "A disk will be full within 4 hours.", None, alerts=(alerts.DISK_FILLS,)))
 
 
@@ -211,16 +301,27 @@ def server_suspended(facts: Facts) -> Iterator[Finding]:
 
 
 def _start(facts: Facts, service: ServiceStatus) -> Run:
-    """Return the smallest command that starts ``service``. Unlike `up`, a restart deploys nothing.
+    """Return the smallest command that starts ``service``. Unlike `up`, neither deploys anything.
 
-    A restart covers every host, so it must not apply to a server, or to a worker node that runs elsewhere.
+    A restart covers every host, so it must not apply to a service that runs elsewhere. That of `epmd` would
+    include the broker.
     """
     name = service.name.partition(".")[0]
-    is_server = name.startswith(("rabbitmq", "epmd", "valkey"))
-    runs_tasks = name.startswith("worker-") and any(
+    if name == "epmd" or any(
         other.name.partition(".")[0] == name and other.state == "running" for other in facts[Services].all
-    )
-    return facts.setup.up if is_server or runs_tasks else facts.setup.run("cluster restart", service.name)
+    ):
+        return facts.setup.run("host start", service.host)
+    return facts.setup.run("cluster restart", service.name)
+
+
+def _why_down(facts: Facts, service: ServiceStatus) -> str:
+    """Return what the logs say about the end of ``service``, in parentheses, or ""."""
+    if error := (facts.get(StartErrors) or StartErrors({})).by_service.get(f"{service.name}@{service.host}"):
+        return f" (its log says: {error})"
+    for kill in reversed((facts.get(KernelKills) or KernelKills(())).all):
+        if (kill.host, kill.service) == (service.host, service.name) and service.state != "stopped":
+            return f" (for lack of memory, the kernel killed {_of_kill(kill)})"
+    return ""
 
 
 @entry(Area.SERVICES, Run, explains=_OF_SERVICE, alerts=_MISSING)
@@ -248,7 +349,7 @@ def service_down(facts: Facts) -> Iterator[Finding]:
         elif service.state == "missing" and service.name == "rabbitmq" and len(setup.group("brokers")) > 1:
             remove = setup.run("broker remove", service.host)  # `up` refuses a member without its data
             remedy = remedy.worded(f"if the host was reinstalled, first run `{remove}`. Install it with")
-        what = f"service {service.name} on {service.host}: {service.state}"
+        what = f"service {service.name} on {service.host}: {service.state}{_why_down(facts, service)}"
         # Not the host alone as its subject: one service explains nothing about the host's others.
         yield Finding(what, remedy, f"{service.name}@{service.host}", service.host, _affected(facts, service))
 

@@ -115,7 +115,9 @@ def store_master_lost(facts: Facts) -> Iterator[Finding]:
     if not (election := stores.election):
         return
     host = stores.host_of(election.master)
-    remedy: Remedy = facts.setup.repair("--yes")
+    remedy: Remedy = facts.setup.repair("--yes").worded(
+        "the replicas elect a master by themselves after a minute. To end the wait, run"
+    )
     if election.doubt:
         advice = f"no replica is known to have every confirmed write ({election.doubt}). Start {host}'s store"
         if election.winner:

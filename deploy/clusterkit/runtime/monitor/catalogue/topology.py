@@ -204,8 +204,8 @@ def task_fills_disk(facts: Facts) -> Iterator[Finding]:
         task_id = readable(log["id"])
         what = (
             f"task {readable(log['task'])}[{task_id}] has run for {duration(log['seconds'])} on"
-            f" {logical(log['node'])}, so queue {name} keeps about {log['size'] // 10**6:,} MB of finished tasks"
-            f" on the broker's disk, and {log['room'] // 10**6:,} MB are left until the alarm"
+            f" {logical(log['node'])}, so queue {name} keeps about {log['size'] // 10**6:,} MB of finished"
+            f" tasks on the broker's disk, and {log['room'] // 10**6:,} MB are left until the alarm"
         )
         stop = facts.setup.run("task revoke", task_id, "--terminate")
         advice = (

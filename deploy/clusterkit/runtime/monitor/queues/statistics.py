@@ -197,6 +197,7 @@ class Node:
     partitioned_from: tuple[str, ...]
     usage: dict[str, int] = field(default_factory=dict)
     """Memory and disk space with their limits, in bytes; empty while the node has no statistics."""
+    in_maintenance: bool = False
 
     @classmethod
     def from_api(cls, item: dict[str, Any]) -> Self:
@@ -208,6 +209,7 @@ class Node:
             disk_alarm=item.get("disk_free_alarm", False),
             partitioned_from=tuple(item.get("partitions", ())),
             usage={name: item[name] for name in _USAGE} if item.keys() >= {*_USAGE} else {},
+            in_maintenance=item.get("being_drained") is True,
         )
 
 
@@ -238,7 +240,7 @@ def with_samples(queues: Mapping[str, Queue], get: Callable[[str], Any], vhost: 
 
 
 def log_of(query: Callable[[str], Any], vhost: str, name: str) -> tuple[int, int | None]:
-    """Return the indexes of the last snapshot and entry in a quorum queue's log; the latter None if unknown."""
+    """Return the indexes of a quorum queue's last snapshot, and of its last log entry or None."""
     reply = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
     members = reply if isinstance(reply, list) else ()
     leader: dict[str, Any] = next((each for each in members if each.get("Raft State") == "leader"), {})

@@ -54,7 +54,7 @@ def oldest() -> dict[str, Pinning]:
 
 def requeue(store: Any, pool: Any) -> None:
     """Requeue the running tasks that the exporter's record in the result ``store`` asks for."""
-    if not any(seconds > queue_watch.LONG_RUN for seconds, _, _ in _runs()):
+    if not _runs():
         return
     try:
         retained: dict[str, queue_watch.Retained] = json.loads(store.get(queue_watch.RETAINED) or "{}")

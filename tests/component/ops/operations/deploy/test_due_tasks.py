@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import amqp
@@ -13,13 +11,16 @@ import pytest
 
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
-from clusterkit.ops.health import delays, facts, status
+from clusterkit.ops.health import facts, status
 from clusterkit.ops.health.models import Hosts
-from clusterkit.ops.queues import dump, removal
+from clusterkit.ops.operations.repair import delays
+from clusterkit.ops.queues import removal
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import definitions, management, session
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract.queues import due_queue
+from clusterkit.runtime.core.store.connection import store_client
+from clusterkit.runtime.monitor import observe, queue_watch
 from clusterkit.runtime.monitor.catalogue.model import Facts, diagnose, flatten
 from clusterkit.runtime.monitor.queues import statistics
 from tests.support.clusters.livecluster import LiveCluster
@@ -143,33 +144,35 @@ def test_removing_a_deleted_queue_redirects_its_due_tasks(live: LiveCluster) -> 
 
 
 def test_names_and_releases_the_tasks_of_an_overdue_delay_queue(
-    live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    live: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delays, "_MARGIN", 0.5)
-    name, broker, app = "celery_delayed_0", live.administrator(), live.producer()
-    (route, *_) = (
-        each
-        for each in broker.declared()["bindings"]
-        if each["destination"] == name and each["source"] == DELAY_ENTRY
-    )
-    steady = replace(broker.queues()[name], samples=statistics.Samples(ready=(1,) * 13))
-    state = facts.ClusterState(live.model, 0, Hosts(()), queues={name: steady})
-    on_time = app.send_task("any.task", countdown=1).id
-    assert diagnose(Facts(delays.observe(state))) == []
-    assert ids(live, "default", 1) == [on_time]
+    monkeypatch.setattr(queue_watch, "_MARGIN", 0)
+    name, broker, app = "celery_delayed_1", live.administrator(), live.producer()
+    routes = [each for each in broker.declared()["bindings"] if each["destination"] == name]
 
-    with connected(live.model) as connection, connection.channel() as channel:
+    def findings() -> list[str]:
+        watch.check()
+        return [finding.id for finding in diagnose(Facts(*observe.of_store(store)))]
+
+    with (
+        store_client(live.file("flower"), retry_for=0) as store,
+        connected(live.model) as connection,
+        connection.channel() as channel,
+    ):
+        watch = queue_watch.QueueWatch(store, live.broker())
         # A longer TTL gives a message the expiry time that a clock which is an hour ahead would give it.
         channel.queue_delete(name)
         arguments = {"x-queue-type": "quorum", "x-message-ttl": 3_600_000}
         channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
-        channel.queue_bind(name, DELAY_ENTRY, route["routing_key"])
-        late = app.send_task("any.task", countdown=1).id
-        (finding,) = diagnose(Facts(delays.observe(state)))
-        assert finding.id == "delays-overdue"
-        assert "queue dump celery.delayed delayed.jsonl" in finding.fix
-        assert dump.dump(live.model, dump.DELAYED, tmp_path / "delayed.jsonl", print) == 1
+        for route in routes:
+            channel.queue_bind(name, route["source"], route["routing_key"])
+        late = sorted(app.send_task("any.task", countdown=2).id for _ in range(3))
+        assert eventually(findings, what="the queue is overdue", every=1) == ["delays-overdue"]
+        (step,) = delays.plan(live.model)
+        assert step.act
+        assert step.cause.endswith(f"3 tasks wait in {name}")
+        step.act()
+        assert delays.plan(live.model) == []
+        assert ids(live, "default", 3) == late
         channel.queue_delete(name)
     live.declare()
-    dump.load(live.model, tmp_path / "delayed.jsonl", "", print)
-    assert ids(live, "default", 1) == [late]
