@@ -116,15 +116,18 @@ def test_a_port_that_another_program_has_taken(cluster: LabCluster) -> None:
 
 
 def test_stopped_services_start_without_a_deployment(cluster: LabCluster) -> None:
-    running = cluster.service_pids()
-    cluster.on("h1", f"systemctl stop clusterkit-epmd {cluster.unit('h1', 'cpu')}")
-    cluster.on("h2", f"systemctl stop clusterkit-rabbitmq clusterkit-valkey {cluster.unit('h2', 'cpu')}")
-    for _ in range(2):
-        arguments = first(cluster, "service-down")["remedy"]["arguments"]
-        assert arguments[1:3] == ["host", "start"]
+    running = cluster.broker_pids()
+    servers = "clusterkit-rabbitmq clusterkit-valkey clusterkit-valkey-sentinel"
+    cluster.on("h1", f"systemctl stop {servers} {cluster.unit('h1', 'cpu')}")
+    cluster.on("h2", f"systemctl stop {cluster.unit('h2', 'cpu')}")
+    for host in ("h1", "h2"):
+        arguments = first(cluster, "service-down", f"on {host}")["remedy"]["arguments"]
+        assert arguments[1:4] == ["host", "start", host]
         repairs.run(arguments)
+        if host == "h1":
+            cluster.on("h2", "systemctl stop clusterkit-epmd")
     cluster.healthy()
-    assert cluster.service_pids()["h1", "rabbitmq"] == running["h1", "rabbitmq"]
+    assert cluster.broker_pids()["h2"] == running["h2"]
 
 
 def test_servers_that_are_stopped_on_all_hosts_start_without_a_deployment(cluster: LabCluster) -> None:
@@ -271,7 +274,7 @@ def test_a_blank_host_replaces_a_lost_one(cluster: LabCluster) -> None:
     assert "replace-a-lost-host" in first(cluster, "host-unreachable")["remedy"]["advice"]
     cluster.lab("lab-up")
     finding = first(cluster, "service-down", "rabbitmq on h3: missing")
-    run_advice(finding, "broker remove", "--yes")
+    run_advice(finding, "broker remove")
     run_advice(finding, "up")
     cluster.healthy()
     assert cluster.producer().AsyncResult(result.id).get(timeout=WAIT_TIMEOUT) == "kept"

@@ -75,15 +75,15 @@ def test_quotes_the_error_with_which_a_server_keeps_exiting(monkeypatch):
 @pytest.mark.parametrize(
     ("name", "others", "command"),
     [
-        ("rabbitmq", "running", "host start h1"),
-        ("worker-cpu", "running", "host start h1"),
-        ("valkey", "fatal", "cluster restart valkey"),
-        ("epmd", "fatal", "host start h1"),
+        ("rabbitmq", "running", "clusterkit host start h1"),
+        ("worker-cpu", "running", "clusterkit host start h1"),
+        ("valkey", "fatal", "clusterkit cluster restart valkey"),
+        ("epmd", "fatal", "sudo systemctl start clusterkit-epmd"),
     ],
 )
 def test_a_stopped_service_needs_no_deployment(name, others, command):
     first, *_ = diagnose(Facts(SETUP, on_hosts(name, "stopped", others, others)))
-    assert first.remedy.command == f"clusterkit {command}"
+    assert f"start the service with `{command}`" in first.fix
 
 
 @pytest.mark.parametrize(

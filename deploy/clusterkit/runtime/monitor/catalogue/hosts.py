@@ -300,18 +300,21 @@ def server_suspended(facts: Facts) -> Iterator[Finding]:
             yield Finding(what, advice, f"{service.name}@{service.host}", service.host, (group,))
 
 
-def _start(facts: Facts, service: ServiceStatus) -> Run:
-    """Return the smallest command that starts ``service``. Unlike `up`, neither deploys anything.
+def _start(facts: Facts, service: ServiceStatus) -> Remedy:
+    """Return the smallest remedy that starts ``service``. Unlike `up`, none deploys anything.
 
     A restart covers every host, so it must not apply to a service that runs elsewhere. That of `epmd` would
-    include the broker.
+    include the broker. `host start` waits for the servers of the other hosts.
     """
-    name = service.name.partition(".")[0]
-    if name == "epmd" or any(
-        other.name.partition(".")[0] == name and other.state == "running" for other in facts[Services].all
-    ):
-        return facts.setup.run("host start", service.host)
-    return facts.setup.run("cluster restart", service.name)
+    setup, services, name = facts.setup, facts[Services].all, service.name.partition(".")[0]
+    first = f"check the log with `{setup.logs(name)}`, then start the service with"
+    runs = any(other.name.partition(".")[0] == name and other.state == "running" for other in services)
+    if name != "epmd" and not runs and not any(other.state in NO_ANSWER for other in services):
+        return setup.run("cluster restart", service.name).worded(first)
+    servers = ("epmd", *_SERVERS["brokers"], *_SERVERS["results"])
+    if any(other.host != service.host and _takes_down(other, servers) for other in services):
+        return Manual(f"{first} `sudo systemctl start clusterkit-{service.name}` on {service.host}")
+    return setup.run("host start", service.host).worded(first)
 
 
 def _why_down(facts: Facts, service: ServiceStatus) -> str:
@@ -324,7 +327,7 @@ def _why_down(facts: Facts, service: ServiceStatus) -> str:
     return ""
 
 
-@entry(Area.SERVICES, Run, explains=_OF_SERVICE, alerts=_MISSING)
+@entry(Area.SERVICES, Run, Manual, explains=_OF_SERVICE, alerts=_MISSING)
 def service_down(facts: Facts) -> Iterator[Finding]:
     """A service is not running. Flower and a standby scheduler have no alert."""
     setup, services = facts.setup, facts[Services].all
@@ -332,23 +335,18 @@ def service_down(facts: Facts) -> Iterator[Finding]:
     known = [service for service in services if service.state not in NO_ANSWER]
     if _are_all_stopped(known):
         affects = dict.fromkeys(subject for service in known for subject in _affected(facts, service))
-        remedy = setup.up.worded("start it with")
-        yield Finding(
-            "the cluster is down, and none of its services runs", remedy, "cluster", "", (*affects,)
-        )
+        start = setup.up.worded("start it with")
+        yield Finding("the cluster is down, and none of its services runs", start, "cluster", "", (*affects,))
         return
     for service in filter(_is_down, services):
         if service.state in NO_ANSWER or service in replaced:
             continue
-        remedy = setup.up
+        remedy: Remedy = setup.up
         if setup.backend != "compose" and service.state != "missing":
-            logs = setup.logs(service.name.partition(".")[0])
-            remedy = _start(facts, service).worded(
-                f"check the log with `{logs}`, then start the service with"
-            )
+            remedy = _start(facts, service)
         elif service.state == "missing" and service.name == "rabbitmq" and len(setup.group("brokers")) > 1:
             remove = setup.run("broker remove", service.host)  # `up` refuses a member without its data
-            remedy = remedy.worded(f"if the host was reinstalled, first run `{remove}`. Install it with")
+            remedy = setup.up.worded(f"if the host was reinstalled, first run `{remove}`. Install it with")
         what = f"service {service.name} on {service.host}: {service.state}{_why_down(facts, service)}"
         # Not the host alone as its subject: one service explains nothing about the host's others.
         yield Finding(what, remedy, f"{service.name}@{service.host}", service.host, _affected(facts, service))
