@@ -224,6 +224,7 @@ def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_the
         assert cluster.run_client("submit.py", "tasks.probes.echo").returncode == 6
     finally:
         cluster.apply_advice("service rabbitmq")
+        cluster.apply_advice(" not declared")
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the dead letter arrives", cluster=cluster)
     cluster.make("failed-drop", "DEAD=1", "ALL=1", "YES=1")
     cluster.healthy()
