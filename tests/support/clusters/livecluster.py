@@ -21,6 +21,7 @@ from clusterkit.ops.config import cluster_files, topology
 from clusterkit.ops.config.roles import flower, scheduler, valkey, worker
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import metrics
 from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.remote import session
@@ -28,7 +29,8 @@ from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.config.capabilities import fitted
-from tests.support.harness import ROOT, LocalCluster, eventually, kill_all
+from clusterkit.runtime.monitor import exporter
+from tests.support.harness import ROOT, WAIT_TIMEOUT, LocalCluster, eventually, kill_all
 from tests.support.playbooks import roles
 from tests.support.servers import sharedbroker, testservers
 from tests.support.servers.ports import free_ports
@@ -60,6 +62,11 @@ class LiveCluster(LocalCluster):
         """Return the cluster file of ``role``, such as `worker`, `producer` or `operator`."""
         model = self.model
         return cluster_files.cluster_file(model, secrets.of(model), role)
+
+    def exporters_broker(self) -> exporter.Broker:
+        """Return the broker's HTTP API as the exporter reads it."""
+        model = self.model
+        return exporter.Broker(Servers(model, secrets.of(model)).api("flower").url, self.name, WAIT_TIMEOUT)
 
     def declare(self) -> None:
         """Create the virtual host with its users and topology, or restore what a test has removed."""

@@ -21,7 +21,7 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health import facts
 from clusterkit.ops.health.doctor import broker, doctor
 from clusterkit.ops.queues import removal
-from clusterkit.ops.remote import management
+from clusterkit.ops.remote import management, session
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.store.connection import store_client
@@ -121,7 +121,7 @@ def hanging(live: LiveCluster, folder: Path, pool: str) -> Iterator[Any]:
             yield result
         finally:
             os.killpg(worker.pid, signal.SIGKILL)
-    with live.producer().connection_for_write() as connection:
+    with session.operator_app(live.model).connection_for_write() as connection:
         connection.default_channel.queue_delete(f"cpu@localhost{PIDBOX}")
 
 
@@ -133,7 +133,7 @@ def test_names_and_requeues_the_long_task_behind_which_a_queue_fills_the_disk(
 ) -> None:
     monkeypatch.setattr(queue_watch, "_NORMAL_SIZE", 1)
     monkeypatch.setattr(queue_watch, "_LONG_RUN", 1)
-    real, disk = live.broker(), {"disk_free": 10**9, "disk_free_limit": 1_000}
+    real, disk = live.exporters_broker(), {"disk_free": 10**9, "disk_free_limit": 1_000}
     nodes = (SimpleNamespace(name="rabbit", usage=disk),)
     broker = SimpleNamespace(vhost=real.vhost, queues=real.queues, query=real.query, nodes=lambda: nodes)
 
@@ -147,13 +147,17 @@ def test_names_and_requeues_the_long_task_behind_which_a_queue_fills_the_disk(
 
     with hanging(live, tmp_path, pool) as result, store_client(live.file("flower"), retry_for=0) as store:
         watch = queue_watch.QueueWatch(store, broker)
-        live.producer().control.cancel_consumer("cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT)
+        session.operator_app(live.model).control.cancel_consumer(
+            "cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT
+        )
         pass_messages(channel, EXCHANGE, "cpu", "cpu")
         finding = finding_with(live, f"shop.export[{result.id}]")
         assert finding.what.startswith("queue cpu ")
         assert finding.seen.endswith("on cpu@localhost")
 
-        live.producer().control.add_consumer("cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT)
+        session.operator_app(live.model).control.add_consumer(
+            "cpu", reply=True, limit=1, timeout=WAIT_TIMEOUT
+        )
         eventually(is_reported, what="the node reports the task", every=0.5)
         assert findings() == []
         disk["disk_free"] = 1_001

@@ -148,7 +148,9 @@ def test_names_and_releases_the_tasks_of_an_overdue_delay_queue(
 ) -> None:
     monkeypatch.setattr(queue_watch, "_MARGIN", 0)
     name, broker, app = "celery_delayed_1", live.administrator(), live.producer()
-    routes = [each for each in broker.declared()["bindings"] if each["destination"] == name]
+    routes = [
+        each for each in broker.declared()["bindings"] if each["destination"] == name and each["source"]
+    ]
 
     def findings() -> list[str]:
         watch.check()
@@ -159,7 +161,7 @@ def test_names_and_releases_the_tasks_of_an_overdue_delay_queue(
         connected(live.model) as connection,
         connection.channel() as channel,
     ):
-        watch = queue_watch.QueueWatch(store, live.broker())
+        watch = queue_watch.QueueWatch(store, live.exporters_broker())
         # A longer TTL gives a message the expiry time that a clock which is an hour ahead would give it.
         channel.queue_delete(name)
         arguments = {"x-queue-type": "quorum", "x-message-ttl": 3_600_000}
