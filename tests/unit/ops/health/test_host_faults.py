@@ -99,6 +99,12 @@ def test_a_boot_explains_symptoms_for_a_while_unless_a_service_is_stopped(age, s
     assert diagnose(Facts(*facts, Unreachable({"results": "no answer"})))[0].id == expected
 
 
+def test_a_boot_is_no_problem_if_its_symptoms_have_another_cause():
+    facts = (SETUP, Boots({"h1": 30}), on_hosts("rabbitmq", *["running"] * 3), Phases({"h1": Phase.PAUSED}))
+    (finding,) = diagnose(Facts(*facts, Unreachable({"brokers": "no answer"})))
+    assert finding.id == "broker-paused"
+
+
 @pytest.mark.parametrize(("uptime", "expected"), [(5, "broker-booting"), (500, "broker-cut-off")])
 def test_a_broker_that_has_just_started_is_not_cut_off(uptime, expected):
     nodes = Brokers(

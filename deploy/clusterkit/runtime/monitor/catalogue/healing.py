@@ -9,7 +9,7 @@ from typing import Final
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.monitor import store_election
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import ENTRIES, Area, Facts, Finding, entry
+from clusterkit.runtime.monitor.catalogue.model import ENTRIES, Area, Facts, Finding, diagnose, entry
 from clusterkit.runtime.monitor.catalogue.observations import RETIRING, Services, Unreachable, WriteTest
 from clusterkit.runtime.monitor.catalogue.store_servers import Stores
 from clusterkit.runtime.monitor.store_election import Phase
@@ -50,7 +50,8 @@ def hosts_booting(facts: Facts) -> Iterator[Finding]:
         affects |= {*setup.queues, NOTIFICATIONS, *setup.group("workers")}
     if booted.keys() & {*setup.group("schedulers"), *setup.group("results")}:
         affects.add("scheduler")
-    if any(affects & {each.subject, each.host} for name in _OF_BOOT for each in ENTRIES[name].find(facts)):
+    unexplained = diagnose(facts, (other for other in ENTRIES.values() if other.id != "hosts-booting"))
+    if any(each.id in _OF_BOOT and affects & {each.subject, each.host} for each in unexplained):
         what = f"the cluster is recovering, because {', '.join(booted)} booted {min(booted.values())} s ago"
         remedy = Heals(f"wait; this takes up to {_BOOT // 60} minutes from the boot")
         yield Finding(what, remedy, "cluster", affects=tuple(sorted(affects)))
