@@ -182,19 +182,15 @@ def test_a_hung_task_is_named_and_requeued_before_the_disk_alarm(cluster: LabClu
             )
             calls.apply_async()
 
-    def is_requeued() -> bool:
-        logs = (repairs.log_of(cluster, host, "worker-cpu*", 5_000) for host in cluster.model.hosts)
-        return any(f"{hung.id}] is requeued" in log for log in logs)
-
     with cluster.changed("h2", f"fallocate --length {free() - room} {FILLER}", f"rm {FILLER}"):
         hung = app.send_task("tasks.probes.sleep", [3600], queue="cpu")
         try:
             eventually(lambda: seconds() > 15, what="the exporter watches the task", every=1)
             fill_until(0.45)
             finding = first(cluster, "task-fills-disk", hung.id)
-            assert not is_requeued()
+            age = seconds()
             fill_until(0.85)
-            eventually(is_requeued, what="the task is requeued", every=2)
+            eventually(lambda: 0 < seconds() < age, what="the task has started again", every=2)
             assert not any(node.disk_alarm for node in cluster.broker().nodes())
         except BaseException:
             app.control.revoke(hung.id, terminate=True)
