@@ -41,7 +41,8 @@ _READER: Final = (
     f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore) (~{pauses.PREFIX}* +mget)"
 )
 #: Sends and fetches the executor's large values, which only their user may change. Needs `_READER`.
-_VALUES: Final = f"~{store_keys.VALUES}{{0}}:* +info|memory (~{store_keys.VALUES}{{0}}:* +set +del +expire)"
+#: INFO has the store's free memory, and an ACL cannot restrict it to one section.
+_VALUES: Final = f"~{store_keys.VALUES}{{0}}:* +info (~{store_keys.VALUES}{{0}}:* +set +del +expire)"
 #: Starts and resumes named jobs.
 _JOBS: Final = f"(~{store_keys.JOBS}* +get +set +zadd +zremrangebyscore)"
 #: Lists named jobs.
@@ -85,7 +86,7 @@ _ROLES: Final = (
         "Stores and reads results, counts finished chord tasks, records task executions",
         f"{_CONNECTION} {_TRANSACTION} +time +wait {_SUBSCRIBE} +publish"
         f" ~{_RESULTS} ~{_GROUPS} ~{_EXECUTIONS} ~{_REVOKED} &{_RESULTS} &{_GROUPS}"
-        f" ~{store_keys.VALUES}* +info|memory"
+        f" ~{store_keys.VALUES}* +info"
         " +get +mget +exists +set +setex +del +expire +incrby"
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
