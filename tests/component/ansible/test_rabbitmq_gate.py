@@ -88,7 +88,7 @@ def test_a_queue_whose_status_is_an_error_is_not_safe(
     command = tmp_path / "rabbitmqctl"
     command.touch(0o755)
     # Other tests create and delete queues on this broker.
-    own = f's/list_by_type(rabbit_quorum_queue)/list(<<"{live.name}">>)/'
+    own = f's/list_by_type(rabbit_quorum_queue)/&, amqqueue:get_vhost(Queue) =:= <<"{live.name}">>/'
 
     def run_with(edits: str) -> dict[str, Any]:
         query = f"$(echo \"$5\" | sed '{edits}')"
