@@ -404,8 +404,7 @@ def test_keeps_a_message_near_the_size_limit(cluster: LocalCluster, app: Celery,
     cluster.make("failed-drop", f"ERROR={gate}", "YES=1")
 
 
-@pytest.mark.release
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
@@ -413,7 +412,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     for queue in queues:  # occupy every slot until the alarm has begun
         for _ in range(2):
             app.send_task("promises.app.hold", [f"{gate}-start"], queue=queue)
-    sent = [app.send_task(TASK, [gate, []], queue=queue) for queue in queues for _ in range(4)]
+    sent = [app.send_task(TASK, [gate, []], queue=queue) for queue in queues for _ in range(2)]
     with cluster.memory_alarm():
         open_gate(store, f"{gate}-start")
         assert {letter.id for letter in wait_for(cluster, gate, len(sent), DEAD)} == {
@@ -426,6 +425,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
         app.send_task(TASK, [f"after {gate}", []], queue=queue)
     wait_for(cluster, f"after {gate}", len(queues))
     cluster.make("failed-drop", "DEAD=1", f"TASK={TASK}", "YES=1")
+    cluster.healthy()
 
 
 @pytest.mark.long

@@ -152,38 +152,6 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     assert leaked(cluster) == dict.fromkeys(POOLS, 0)
 
 
-@pytest.mark.release
-@pytest.mark.long
-def test_unresponsive_main_process_is_replaced_without_losing_tasks(
-    cluster: LocalCluster, app: Celery, main_pids: dict[str, int]
-) -> None:
-    """Excludes `solo`, whose main process is unresponsive whenever it runs a task."""
-    stopped = {name: pid for name, pid in main_pids.items() if POOLS[name] != "solo"}
-    sent = {}
-    for name, pid in stopped.items():
-        os.kill(pid, signal.SIGSTOP)
-        sent[name] = [app.send_task(ECHO, [number], queue=name) for number in range(20)]
-    started = time.monotonic()
-    served: dict[str, float] = {}
-
-    def all_serve() -> bool:
-        for name, results in sent.items():
-            if name not in served and all(result.ready() for result in results):
-                served[name] = time.monotonic() - started
-        return len(served) == len(sent)
-
-    eventually(all_serve, what="each node serves again", cluster=cluster, every=0.5)
-    for name, pid in stopped.items():
-        assert [result.get(timeout=WAIT_TIMEOUT) for result in sent[name]] == list(range(20))
-        assert cluster.pid_of(f"worker-{name}") != pid
-        log = cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log"
-        assert "has been unresponsive for" in log.read_text(errors="replace")
-    MEASUREMENTS.append(
-        "main process stopped, serves again after: "
-        + ", ".join(f"{name} {seconds:.0f} s" for name, seconds in served.items())
-    )
-
-
 @pytest.mark.long
 def test_down_waits_for_running_tasks_but_not_for_an_unresponsive_node(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int]

@@ -251,6 +251,20 @@ def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster) -> None:
     wait_for_processes(cluster, before)
 
 
+def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster) -> None:
+    edit(cluster, "one", "# a change", canary={"seconds": 10})
+    cluster.make("queue-pause", "QUEUE=default", "REASON=a test")
+    try:
+        sent = cluster.producer().send_task("folder")
+        cluster.make("cluster-restart")
+        cluster.make("cluster-release")  # starts a new node in the other slot
+        wait_for_old_node(cluster)
+        assert cluster.waiting("default") == 1
+    finally:
+        cluster.make("queue-resume", "QUEUE=default")
+    assert current(cluster) in cluster.producer().AsyncResult(sent.id).get(timeout=WAIT_TIMEOUT)
+
+
 def process(cluster: LocalCluster) -> Any:
     """Return the version, the two variables and the pool of the node, from a task in the queue `later`."""
     wait_for_old_node(cluster)

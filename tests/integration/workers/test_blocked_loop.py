@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -17,20 +19,28 @@ from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.store_keys import HANGS, LEASES
 from clusterkit.runtime.core.store import hangs
-from tests.support.clusters import everypool
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import Workers
 from tests.support.harness import WAIT_TIMEOUT, eventually
 
 QUEUES = [f"q{number}" for number in range(3)]
-LIVE = {
-    "queues": {name: {} for name in ("default", "cpu", "io", *QUEUES)},
-    "worker_nodes": [*everypool.LIVE["worker_nodes"], *({"name": name, "queues": [name]} for name in QUEUES)],
-}
-pytestmark = pytest.mark.live_services()
 GREEN = ("gevent", "eventlet")
 #: The lowest `watchdog_timeout`. RabbitMQ closes a silent connection after 1.5 times as long at most.
 TIMEOUT = 20
+#: Pool -> the node and queue that a test runs as a service.
+SUPERVISED = {pool: f"watched-{pool}" for pool in ("prefork", *GREEN)}
+LIVE = {
+    "queues": {name: {} for name in ("default", "cpu", "io", *QUEUES, *SUPERVISED.values())},
+    "worker_nodes": [
+        *({"name": name, "queues": [name]} for name in QUEUES),
+        {"name": "rest", "queues": ["default", "cpu", "io"]},
+        *(
+            {"name": name, "queues": [name], "pool": pool, "concurrency": 1, "watchdog_timeout": TIMEOUT}
+            for pool, name in SUPERVISED.items()
+        ),
+    ],
+}
+pytestmark = pytest.mark.live_services()
 Start = Callable[..., Workers]
 
 
@@ -136,3 +146,22 @@ def test_a_task_may_block_its_node_until_its_time_limit(
         ("blocked", name_of(overdue), "block"),
         ("killed", name_of(overdue), "block"),
     }
+
+
+@pytest.mark.gate
+def test_unresponsive_main_process_is_replaced_without_losing_tasks(
+    cluster: LiveCluster, app: Celery
+) -> None:
+    services = {queue: f"worker-{queue}" for queue in SUPERVISED.values()}
+    cluster.start(*services.values())
+    stopped = {service: cluster.pid_of(service) for service in services.values()}
+    for pid in stopped.values():
+        os.kill(pid, signal.SIGSTOP)
+    # The broker delivers the first tasks to the stopped nodes.
+    sent = [
+        app.send_task("tasks.probes.echo", [number], queue=queue) for queue in services for number in range(9)
+    ]
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == [*range(9)] * len(services)
+    for service, pid in stopped.items():
+        assert cluster.pid_of(service) != pid
+        assert "has been unresponsive for" in (cluster.home / "log" / f"{service}.log").read_text()

@@ -106,24 +106,6 @@ def test_a_pause_returns_prefetched_tasks_without_using_a_delivery(
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == [FIRST_DELIVERY] * len(results)
 
 
-def test_a_pause_outlives_a_restart_of_the_node(cluster: LocalCluster, app: Celery, operator: Celery) -> None:
-    change(cluster, "default", paused=True)
-    with cluster.without(cluster.running_slot("worker-default")):
-        result = app.send_task("promises.app.sleep_once", (0,), queue="default")
-
-    def has_read_the_pauses() -> bool:
-        node = cluster.running_slot("worker-default").removeprefix("worker-") + "@localhost"
-        stats = operator.control.inspect([node], limit=1).stats()
-        return bool(stats and stats[node]["clusterkit_pauses"]["known"])
-
-    eventually(has_read_the_pauses, what="the new node has read the pauses", cluster=cluster)
-    with operator.connection_for_write() as connection, connection.channel() as channel:
-        queue = channel.queue_declare("default", passive=True)
-    assert (queue.consumer_count, queue.message_count, result.state) == (0, 1, "PENDING")
-    change(cluster, "default", paused=False)
-    assert result.get(timeout=WAIT_TIMEOUT) == FIRST_DELIVERY
-
-
 def test_the_commands_know_of_a_pause(cluster: LocalCluster, app: Celery, operator: Celery) -> None:
     options = ("QUEUE=solo", "JSON=1", f"TIMEOUT={WAIT_TIMEOUT}")
     done = json.loads(cluster.make("queue-pause", "REASON=the bank is down", *options).stdout)

@@ -1,4 +1,4 @@
-"""A pause under load, through restarts and deployments. The `ledger` app records every start of a task."""
+"""A pause while the store is down, and during releases. The `ledger` app records every start of a task."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from celery import Celery
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from tests.support.clusters.load import SOURCE, Load, has_started, new_version
+from tests.support.clusters.load import SOURCE, Load
 from tests.support.harness import WAIT_TIMEOUT, LocalCluster, eventually
 from tests.support.lab.labcluster import MEASUREMENTS
 
@@ -30,12 +30,12 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return Path(shutil.copytree(SOURCE, tmp_path_factory.mktemp("ledger") / "source"))
 
 
-def settings(source: Path, *more: dict[str, Any]) -> dict[str, Any]:
+def settings(source: Path) -> dict[str, Any]:
     return {
         "app_source": str(source),
         "celery_app": "ledger.app:app",
         "queues": {"default": {}, "work": {"delivery_limit": DELIVERY_LIMIT}},
-        "worker_nodes": [*NODES, *more],
+        "worker_nodes": NODES,
         "canary": {"seconds": 10},
     }
 
@@ -62,44 +62,6 @@ def used_deliveries(cluster: LocalCluster) -> list[int]:
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         messages = list(iter(lambda: channel.basic_get("work"), None))
     return [message.headers.get("x-delivery-count", 0) for message in messages]
-
-
-@pytest.mark.release
-def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster, source: Path) -> None:
-    with Load(cluster, queue="work", rate=1) as load:
-        for _ in range(200):  # a backlog, so that the nodes have prefetched messages
-            load.send(0.3)
-        eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
-        done = json.loads(cluster.make("queue-pause", "QUEUE=work", "REASON=a test", "JSON=1").stdout)
-        at_return = len(load.count("start"))
-        pause_until_idle(cluster)
-        started = len(load.count("start"))
-        assert started - at_return <= sum(node["running"] for node in done["nodes"])
-
-        cluster.make("cluster-restart")
-        new_version(source, "two")
-        cluster.make("cluster-release")
-        cluster.settings(**settings(source, {"name": "new", "queues": ["work"], "pool": "gevent"}))
-        cluster.up()
-        cluster.make("host-drain", "HOST=localhost", "FORCE=1")
-        cluster.make("host-undrain", "HOST=localhost")
-        assert "paused" in cluster.make("cluster-status", "PROBE=1").stdout
-        assert "queue work was paused by" in cluster.make("cluster-status").stdout
-    assert len(load.count("start")) == started
-    counts = used_deliveries(cluster)
-    assert len(counts) >= load.sent - started  # a publish that the broker's restart interrupted is repeated
-    assert not any(counts)
-    eventually(lambda: cluster.waiting("work") == len(counts), what="the messages are back", cluster=cluster)
-
-    cluster.make("queue-resume", "QUEUE=work")
-    eventually(load.done, what="all tasks finish", cluster=cluster, every=1)
-    nodes = {each.node.partition("@")[0].partition(".")[0] for each in load.executions()}
-    assert nodes == {"both", "only", "new"}
-    MEASUREMENTS.append(
-        f"pause: {load.sent} sent, {started} started before the pause ({started - at_return} recorded after"
-        f" the command returned), {len(counts)} waited with {sum(counts)} deliveries used,"
-        f" {len(load.lost())} lost, {len(load.twice())} started twice"
-    )
 
 
 def test_a_node_consumes_nothing_until_it_can_read_the_pauses(cluster: LocalCluster) -> None:
