@@ -14,8 +14,6 @@ EXCHANGE: Final = "clusterkit.sent"
 TRUSTED_EXCHANGE: Final = "celeryev"
 #: The transport option that names one of these exchanges. A connection without it announces nothing.
 OPTION: Final = "clusterkit_notices"
-#: The transport option with the `masked_keys` of an export for stock Celery.
-MASKED_KEYS: Final = "clusterkit_masked_keys"
 
 
 def membership(headers: Mapping[str, Any], body: Any) -> dict[str, Any]:

@@ -3,8 +3,6 @@
 Celery's `task_send_sent_event` publishes each event on the task's channel, so that a call waits for a second
 confirm and shares the event's errors. Here the caller only appends to a list. A thread publishes the list in
 batches, unconfirmed and on its own connection.
-
-Exports for stock Celery have a copy of this module, so it imports only modules that they have too.
 """
 
 from __future__ import annotations
@@ -62,7 +60,6 @@ def task_sent(  # noqa: PLR0913
 
     ``is_received`` is whether ``body`` was decoded from a stored message.
     """
-    masker.extend(getattr(connection, "transport_options", {}).get(notices.MASKED_KEYS, ()))
     if fields := notice(headers, routing_key, tasks, body, is_received=is_received):
         send(connection, "task-sent", headers["id"], fields)
 

@@ -5,8 +5,6 @@ While a memory or disk alarm blocks publishers, py-amqp waits forever for a conf
 its own retries, and drops the connection after an error. Otherwise py-amqp would mistake a late confirm for
 the confirm of the next message, which the broker may never have received.
 
-Exports for stock Celery have a copy of this module, so it imports only modules that they have too.
-
 Failing at once on `connection.blocked` would turn an alarm of one second into errors. Workers and the
 scheduler have no deadline, because their retries and chord callbacks would be lost.
 """
@@ -14,7 +12,6 @@ scheduler have no deadline, because their retries and chord callbacks would be l
 from __future__ import annotations
 
 import math
-import socket
 import time
 from typing import Any, Final
 
@@ -40,8 +37,6 @@ NODE_TIMEOUT, NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT = 4.0, 1.5, 60.0
 #: Stands in for "no timeout". With TLS, py-amqp would use the 4 s connect timeout instead (py-amqp #474),
 #: and the message would be resent every 4 s while the broker is unresponsive.
 _LONGEST_WAIT: Final = 86_400.0
-#: A program with an export may have a Python before 3.10, where this is not `TimeoutError`.
-_TIMED_OUT: Final = socket.timeout
 
 
 class TimedProducer(kombu.Producer):
@@ -110,7 +105,7 @@ class TimedProducer(kombu.Producer):
         try:
             return super().publish(body, *args, timeout=seconds, **options)
         except RecoverableChannelError as error:
-            if isinstance(error.__context__, _TIMED_OUT):  # a blocked write, before py-amqp 5.4
+            if isinstance(error.__context__, TimeoutError):  # a blocked write, before py-amqp 5.4
                 raise RecoverableConnectionError(str(error)) from error
             raise
 
@@ -164,7 +159,7 @@ def _timeout_error(
 def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> str:
     if isinstance(problem, MessageNacked):
         return "the broker refused the message: the queue is full"
-    if isinstance(problem, _TIMED_OUT) and seconds is not None:
+    if isinstance(problem, TimeoutError) and seconds is not None:
         return (
             f"the broker did not confirm the message within {seconds:g} s: an alarm is blocking publishers,"
             f" or the broker cannot be reached{'; the task may still run' if of_task else ''}"
