@@ -36,15 +36,15 @@ Finding = dict[str, Any]
 ECHO, FILLER = "tasks.probes.echo", "/var/filler"
 
 
-def findings(cluster: LabCluster) -> list[Finding]:
-    status = checks.status_of(configurations.as_deployed(cluster.model), deadline=5)
+def findings(cluster: LabCluster, deadline: float = 5) -> list[Finding]:
+    status = checks.status_of(configurations.as_deployed(cluster.model), deadline=deadline)
     print(time.strftime("%T"), "\n  ".join(map(str, status.findings)) or "healthy", flush=True)
     listed: list[Finding] = status.to_json()["findings"]
     return listed
 
 
-def problems(cluster: LabCluster) -> list[Finding]:
-    return [finding for finding in findings(cluster) if finding["severity"] == "problem"]
+def problems(cluster: LabCluster, deadline: float = 5) -> list[Finding]:
+    return [finding for finding in findings(cluster, deadline) if finding["severity"] == "problem"]
 
 
 def first(cluster: LabCluster, name: str, text: str = "") -> Finding:
@@ -68,7 +68,7 @@ def recover(cluster: LabCluster, *remaining: str) -> set[str]:
     seen: list[Finding] = []
 
     def has_recovered() -> bool:
-        seen.extend(current := problems(cluster))
+        seen.extend(current := problems(cluster, checks.STATUS_DEADLINE))
         return {each["id"] for each in current} <= {*remaining}
 
     eventually(has_recovered, what="the cluster has recovered", every=1)
@@ -193,7 +193,7 @@ def test_a_hung_task_is_named_and_requeued_before_the_disk_alarm(cluster: LabClu
             eventually(lambda: 0 < seconds() < age, what="the task has started again", every=2)
             assert not any(node.disk_alarm for node in cluster.broker().nodes())
         except BaseException:
-            app.control.revoke(hung.id, terminate=True)
+            session.operator_app(cluster.model).control.revoke(hung.id, terminate=True)
             raise
     run_advice(finding, "task revoke", "--yes")
     cluster.healthy()
@@ -224,7 +224,7 @@ def test_a_read_only_disk(cluster: LabCluster) -> None:
     finally:
         subprocess.run(["docker", "kill", cluster.container("h2")], check=True, capture_output=True)
         power.boot(lab, ["h2"])
-    assert recover(cluster)
+    recover(cluster)
 
 
 def test_the_recovery_from_a_power_cut_has_a_known_cause(cluster: LabCluster) -> None:

@@ -15,7 +15,7 @@ from clusterkit.runtime.contract import queue_watch
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.core.store.connection import store_client
-from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.catalogue import Facts
 from clusterkit.runtime.monitor.catalogue.topology import delays_overdue
@@ -31,7 +31,7 @@ def plan(cluster: Cluster) -> list[Step]:
     try:
         with store_client(ClusterFile.load(cluster.operator_file), retry_for=0, timeout=_TIMEOUT) as store:
             overdue = observe.overdue_delays(store)
-    except RedisError, ClusterUnreachableError:  # another repair's concern
+    except RedisError, NotAllowedError:  # another repair or the status reports it
         return []
     action, result = "send each again, with the rest of its delay", "the delayed tasks are released"
     return [

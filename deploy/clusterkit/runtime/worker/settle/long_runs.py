@@ -63,7 +63,8 @@ def requeue(store: Any, pool: Any) -> None:
     # Listed again, because a task may have ended while a greenlet waited for the store.
     for seconds, queue, request in _runs():
         after = retained[queue]["requeue_after"] if queue in retained else None
-        if after is not None and seconds > after and not request.acknowledged:
+        can_move = hasattr(request, "release") and not request.acknowledged  # a custom Strategy's cannot
+        if after is not None and seconds > after and can_move:
             _move(request, queue, pool, seconds)
 
 
