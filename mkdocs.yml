@@ -62,6 +62,7 @@ nav:
       - howto/pools.md
       - howto/tasks.md
       - howto/schedule.md
+      - howto/develop.md
       - howto/testing.md
   - Choose where it runs:
       - howto/hosts.md

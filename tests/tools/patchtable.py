@@ -41,6 +41,13 @@ OTHERS = """
 | --- | --- |
 | `warnings.showwarning` | Return a call's warnings to its caller. |
 
+## Under `clusterkit dev`
+
+| Target | Purpose |
+| --- | --- |
+| `pdb.set_trace` | Use the command's terminal. |
+| `TimeoutHandler.on_soft_timeout`, `TimeoutHandler.on_hard_timeout` | Spare a task that has stopped there. |
+
 ## In the command
 
 | Target | Purpose | If the target has changed |

@@ -90,7 +90,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         after_save = app.send_task("tasks.probes.version")
         (tmp_path / "released").touch()
         assert (held.get(timeout=WAIT_TIMEOUT), after_save.get(timeout=WAIT_TIMEOUT)) == (1, 2)
-        printed(f"[{after_save.id}] succeeded")
+        printed(f"[{after_save.id[:8]}] succeeded")
 
         save("VERSION = = 3")
         printed("the app cannot be imported")

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 lazy from collections.abc import Callable, Iterator, Mapping
 
-import httpx
+lazy import httpx
 lazy import rattler
 lazy from rattler.exceptions import InstallerError
 
@@ -36,7 +36,7 @@ PLATFORMS: Final = frozendict({"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 #: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
 _GLIBC: Final = "2.28"
 #: Seconds. A short connect timeout makes the fallback quick; a caching proxy may be slow to respond.
-_TIMEOUT: Final = httpx.Timeout(60, connect=10)
+_TIMEOUT, _CONNECT_TIMEOUT = 60, 10
 _DOWNLOADS: Final = 4
 #: Written last: an environment without this file was interrupted.
 _COMPLETE: Final = ".complete"
@@ -154,7 +154,10 @@ def download(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
         # The default context trusts the system's CAs and SSL_CERT_FILE; httpx reads the proxy variables.
         with (
             httpx.Client(
-                base_url=channel, verify=ssl.create_default_context(), timeout=_TIMEOUT, follow_redirects=True
+                base_url=channel,
+                verify=ssl.create_default_context(),
+                timeout=httpx.Timeout(_TIMEOUT, connect=_CONNECT_TIMEOUT),
+                follow_redirects=True,
             ) as client,
             ThreadPoolExecutor(_DOWNLOADS) as pool,
         ):

@@ -22,13 +22,14 @@ def dev(
 ) -> None:
     """Run the workers from source and restart them on every save.
 
-    Deploys a cluster on this machine, runs its workers and scheduler from the source folder, and follows
-    their logs. Running tasks finish on the code they started with. Ctrl-C restores the deployed release.
+    Starts the local cluster's servers if they are down, and runs its workers and scheduler in the active
+    virtual environment or the project's .venv. breakpoint() in a task opens a debugger in this terminal.
+    Running tasks finish on the code they started with. Ctrl-C restores the deployed release, if any.
 
     \b
     Examples:
       clusterkit dev
-      clusterkit dev --allow-missing              # the first time after you change celery_app
+      poetry run clusterkit dev                   # in an environment that is elsewhere
       clusterkit dev --app-source ../mycompany    # if the inventory names a wheel or a git URL
     """
     session.run(load(cluster, containers=True), source, live_stdout, stderr, allow_missing=allow_missing)

@@ -22,7 +22,11 @@ from typing import Final
 
 #: Placeholder for the worker name's suffix, such as `.b`, in arguments and in $CLUSTERKIT_SERVICE.
 SLOT: Final = "{slot}"
-_ENTRY_POINT: Final = "clusterkit.runtime.services.entry:app"
+ENTRY_POINT: Final = "clusterkit.runtime.services.entry:app"
+#: The path of the socket at which `clusterkit dev` lends its terminal to a debugger.
+TERMINAL_VARIABLE: Final = "CLUSTERKIT_DEV_TERMINAL"
+#: Sent on that socket when the debugger waits for a line.
+READING: Final = b"\0"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
 #: None of these imports the app.
@@ -42,15 +46,16 @@ def check(name: str, source: str) -> None:
 
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
     from clusterkit.runtime.release.import_error import shortened  # noqa: PLC0415
-    from clusterkit.runtime.release.manifest import manifest, own_output  # noqa: PLC0415
+    from clusterkit.runtime.release.manifest import own_output, without_scans  # noqa: PLC0415
 
     def is_own(file: str) -> bool:  # the folder may also contain clusterkit and virtual environments
-        return file.startswith(source + os.sep) and file != __file__ and "/site-packages/" not in file
+        is_library = file == __file__ or "/site-packages/" in file or "/.cluster/" in file
+        return file.startswith(source + os.sep) and not is_library
 
     os.environ["CLUSTERKIT_APP"] = name
     with own_output() as output:
         try:
-            json.dump(manifest(find_app(_ENTRY_POINT)), output)
+            json.dump(without_scans(find_app(ENTRY_POINT)), output)
         except ClusterkitError as error:
             sys.exit(report(error))
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything
@@ -66,6 +71,8 @@ def main() -> None:
         importlib.import_module("celery").maybe_patch_concurrency(arguments)
     for module in _PRELOADED:
         importlib.import_module(module)
+    if terminal := os.environ.get(TERMINAL_VARIABLE):
+        importlib.import_module("clusterkit.runtime.worker.debugger").install(terminal, READING)
     line = sys.stdin.readline()
     if not line:
         return

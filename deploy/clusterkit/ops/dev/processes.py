@@ -9,7 +9,7 @@ from typing import IO
 lazy from pathlib import Path
 
 from clusterkit.ops.dev import launcher
-lazy from clusterkit.ops.dev.deployed import Service
+lazy from clusterkit.ops.dev.services import Service
 
 
 class Process:

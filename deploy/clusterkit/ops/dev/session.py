@@ -1,6 +1,7 @@
 """One run of `clusterkit dev`: run the app's services from source, in place of the deployed services."""
 
 import contextlib
+import functools
 import json
 import signal
 import string
@@ -9,29 +10,39 @@ import time
 from dataclasses import replace
 from datetime import datetime
 from typing import IO, Final
+lazy from collections.abc import Iterable
 lazy from pathlib import Path
 
 lazy from rich.console import Console
 
-from clusterkit.ops.build import release
-from clusterkit.ops.common.errors import DeployError
-from clusterkit.ops.config import addresses, app_report, urls
+from clusterkit.ops.common.errors import DeployError, ReleaseError
+from clusterkit.ops.config import addresses, urls
+from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.dev import environment, output, services
 from clusterkit.ops.dev import source as sources
-from clusterkit.ops.dev.deployed import Service, Supervisor
+from clusterkit.ops.dev.launcher import TERMINAL_VARIABLE
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
-from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations.deploy import up
+from clusterkit.ops.dev.terminal import Terminal
 from clusterkit.ops.operations.deploy.credentials import Credentials
-from clusterkit.ops.operations.release import commands
-from clusterkit.ops.remote import session
-from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session
-from clusterkit.ops.state.dev_session import DevProcess, DevSession
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.ops.state.dev_session import APP_SERVICES, DevProcess, DevSession
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.records import releases
 from clusterkit.runtime.errors import BadInputError
+lazy from clusterkit.ops.build import release
+lazy from clusterkit.ops.config import app_report, app_settings, routes
+lazy from clusterkit.ops.dev import servers
+lazy from clusterkit.ops.dev.deployed import Supervisor
+lazy from clusterkit.ops.dev.services import Service
+lazy from clusterkit.ops.inventory import loader
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy import existing_servers, up
+lazy from clusterkit.ops.operations.release import commands
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.remote.logs import Printer
+lazy from clusterkit.ops.state.sharing import snapshot
 lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: Seconds from a restart until standby processes are launched. Earlier, they would compete for the CPU.
@@ -43,21 +54,24 @@ _MAX_LISTED: Final = 3
 #: The first slot, which has no suffix, is left to the deployed nodes.
 _SLOTS: Final = tuple(f".{letter}" for letter in string.ascii_lowercase[1:])
 _NOT_RUNNING: Final = {"STOPPED", "EXITED", "FATAL"}
-#: Name of the process that imports the app before each restart.
-_CHECK: Final = "import"
 #: Touched after a build for `dev`. A build with an unchanged result adds no entry to the release history.
 _BUILT: Final = "dev-built"
+_NO_ENVIRONMENT: Final = (
+    "deploying a release for the app's packages, because no environment with Celery and Python 3.11 or later"
+    " is active or in .venv. To use another, name its tool, as in `poetry run clusterkit dev`"
+)
 
 
 def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, allow_missing: bool) -> None:
-    """Deploy ``cluster``, then run its app from ``folder`` (default: `app_source`) until interrupted.
+    """Run the app of ``cluster`` from ``folder`` (default: `app_source`) until interrupted.
 
-    Logs go to ``console`` and deployment progress to ``progress``. ``allow_missing`` accepts an app version
-    that removes tasks. The cluster stays locked against other deployments until this function returns.
+    Logs go to ``console`` and the servers' progress to ``progress``. A project without a Python environment
+    uses that of a release, for which ``allow_missing`` accepts an app version that removes tasks. The cluster
+    stays locked against deployments until this function returns.
 
     Raises:
         BadInputError: the cluster does not run on this machine, or the app is not in the source folder.
-        ClusterkitError: the deployment failed, or the deployed services could not be restarted at the end.
+        ClusterkitError: the servers did not start, or the deployed services did not start again at the end.
     """
     if cluster.service_backend != "supervisor":
         raise BadInputError(
@@ -65,16 +79,22 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
             f" service_backend: {cluster.service_backend}",
             next_step="clusterkit dev --cluster local",
         )
-    commands.require_app(cluster)
+    if cluster.servers_only:
+        commands.require_app(cluster)
     source = Source.of(cluster, folder)
     with cluster_lock(cluster):
-        if allow_missing or needs_release(cluster, source):
-            up.up(cluster, progress, up.Options(allow_missing=allow_missing))
-            (cluster.state_dir / _BUILT).touch()
-        else:
-            up.redeploy(cluster, progress, code_only=True)
-        cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
-        _Session(addresses.resolved(cluster), source, console).run()
+        if not (prefix := environment.of_project(cluster, source.folder)):
+            if allow_missing or needs_release(cluster, source):
+                progress.print(_NO_ENVIRONMENT, highlight=False, soft_wrap=True)
+                up.up(cluster, progress, up.Options(allow_missing=allow_missing))
+                (cluster.state_dir / _BUILT).touch()
+                cluster = loader.load(cluster.directory, cluster.root)
+            prefix = (cluster.home / "releases" / "current" / "venv").resolve()
+        cluster = addresses.resolved(cluster)
+        if not (cluster.own_broker and cluster.own_store):
+            cluster = existing_servers.resolved(cluster)
+        with contextlib.closing(Terminal()) as terminal:
+            _Session(cluster, source, prefix, terminal, (console, progress)).run()
 
 
 def needs_release(cluster: Cluster, source: Source) -> bool:
@@ -101,21 +121,29 @@ class _Session:
     SIGTERM as soon as the thread that started them exits.
     """
 
-    def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
-        self._cluster, self._source = cluster, source
-        self._printer = Printer(console)
+    def __init__(
+        self,
+        cluster: Cluster,
+        source: Source,
+        prefix: Path,
+        terminal: Terminal,
+        consoles: tuple[Console, Console],
+    ) -> None:
+        self._source, self._prefix, self._terminal = source, prefix, terminal
+        self._console, self._progress = consoles
+        self._variables = app_environment.load(cluster)
         self._keys = Credentials.load(cluster)
-        self._deployed_tasks = self._tasks = releases.tasks_of_clients(cluster)
-        self._supervisor = Supervisor(cluster)
-        self._services = self._supervisor.services(source.import_root, source.folder)
-        self._check_service = replace(
-            self._services[0],
-            program=_CHECK,
-            arguments=("check", cluster.celery_app, str(source.folder)),
-            log=cluster.home / "log" / "dev-import.log",
-            stop_timeout=0,
-        )
-        self._tails = {service.name: Tail(service.log) for service in (self._check_service, *self._services)}
+        self._is_deployed = releases.Record.load(cluster).current is not None
+        self._deployed_tasks = releases.tasks_of_clients(cluster)
+        #: The cluster and the tasks that this session has last written to the clients' files.
+        self._announced: tuple[Cluster, dict[str, str | None]] | None = None
+        #: The programs of supervisord when the session started.
+        self._programs: list[str] = []
+        #: The deployed programs that this session has stopped.
+        self._replaced: set[str] = set()
+        #: The cluster, with the app's queues and settings, for which the servers are known to be ready.
+        self._served: Cluster | None = None
+        self._tails: dict[str, Tail] = {}
         self._manifest: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `run`
         self._check: Process | None = None
         self._running: list[Process] = []
@@ -123,20 +151,51 @@ class _Session:
         self._standby_at = 0.0
         self._recorded: DevSession | None = None
         self._signals: list[int] = []
+        self._configure(cluster)
+
+    @functools.cached_property
+    def _printer(self) -> Printer:
+        return Printer(self._console)
+
+    def _configure(self, cluster: Cluster) -> None:
+        """Define the services for ``cluster``, whose queues and settings may come from the app."""
+        self._cluster = cluster
+        added = environment.additions(cluster, self._prefix, services.extras(cluster), self._log)
+        app = App(cluster, self._keys.secrets, self._variables, "dev")
+        self._check_service, *self._services = (
+            replace(service, environment={**service.environment, TERMINAL_VARIABLE: self._terminal.address})
+            for service in services.of(app, self._source, self._prefix, added)
+        )
+        for service in (self._check_service, *self._services):
+            self._tails.setdefault(service.name, Tail(service.log))
+        while self._standby:
+            self._standby.popitem()[1].kill()
+
+    def _catch_signals(self) -> None:
+        def note(number: int, _: object) -> None:
+            self._signals.append(number)
+            self._terminal.take_back()
+
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, note)
 
     def run(self) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, lambda received, _: self._signals.append(received))
+        self._catch_signals()
         watcher = sources.changes(self._source.folder, self._cluster.directory)
         with self._manifest, contextlib.closing(watcher):
             next(watcher)
             try:
-                for service in self._services:
-                    self._supervisor.stop(service.program)
-                self._log(f"watching {self._source.folder}; Ctrl-C restores the deployed release")
-                self._log("; ".join(f"{name}: {url}" for name, url in urls.pages(self._cluster).items()))
                 self._restart()
-                self._launch_standby()
+                self._launch_standby(service for service in self._services if service.is_worker)
+                # The rest overlaps with the app's import.
+                self._log(f"watching {self._source.folder}, with the packages in {self._prefix}")
+                supervisor = Supervisor(self._cluster)
+                self._programs = list(supervisor.states())
+                self._replaced = {name for name in supervisor.running() if name.startswith(APP_SERVICES)}
+                for program in self._replaced:
+                    supervisor.stop(program)
+                if servers.are_ready(self._cluster, self._keys):
+                    self._note_served()
                 for changed in watcher:
                     if self._signals:
                         break
@@ -144,8 +203,16 @@ class _Session:
                         self._on_change(changed)
                     self._poll()
                     self._advance()
+                    self._debug()
             finally:
                 self._shut_down()
+
+    def _debug(self) -> None:
+        if debugger := self._terminal.waiting():
+            self._print_logs()
+            self._log("breakpoint: other output and saves wait until you continue with `c`")
+            self._terminal.lend(debugger)
+            self._print_logs(after_debugger=True)
 
     def _on_change(self, changed: set[Path]) -> None:
         inventory = {path for path in changed if path.is_relative_to(self._cluster.directory)}
@@ -158,9 +225,7 @@ class _Session:
         if inventory:
             self._log("the inventory changed: to apply it, press Ctrl-C and run this command again")
         if changed & self._source.dependency_files():
-            self._log(
-                "dependencies may have changed: to deploy them, press Ctrl-C and run this command again"
-            )
+            self._log("dependencies may have changed: install them, press Ctrl-C and run this command again")
 
     def _restart(self) -> None:
         """Begin a restart: stop the app's services, and try to import the app in a subprocess.
@@ -184,7 +249,7 @@ class _Session:
         """
         if not self._check:
             if time.monotonic() > self._standby_at:
-                self._launch_standby()
+                self._launch_standby([self._check_service, *self._services])
             return
         status = self._check.poll()
         if status is None:
@@ -199,14 +264,46 @@ class _Session:
             return
         self._start(json.loads(manifest))
 
-    def _start(self, manifest: Manifest) -> None:
-        manifest["memory"] = 0  # this manifest lacks the app's own limit, which `up` has judged
-        if errors := (report := app_report.of(self._cluster, {"": manifest})).errors:
-            self._log(*report.describe(errors).splitlines())
-            self._log("tasks wait in their queues until the next save")
+    def _follow(self, manifest: Manifest) -> list[str]:
+        """Take the queues and settings that the inventory omits from the app. Return what stops the app."""
+        manifest["memory"] = 0  # this manifest lacks the app's own limit
+        before = self._cluster
+        try:
+            cluster = app_settings.adopted(routes.derived(before, manifest, lambda _: None), manifest)
+        except ReleaseError as error:
+            return [str(error), error.next_step]
+        if cluster != before:
+            self._configure(cluster)
+        if (cluster.result_backend, cluster.beat_scheduler) != (before.result_backend, before.beat_scheduler):
+            self._restart()  # the import checks these
+            return []
+        report = app_report.of(cluster, {"": manifest})
+        return report.describe(report.errors).splitlines() if report.errors else []
+
+    def _serve(self) -> None:
+        """Start or update the servers, unless they are ready for the cluster's queues and settings."""
+        if self._cluster == self._served:
             return
-        self._announce(manifest["tasks"])
-        taken = {*self._supervisor.states(), *(process.name for process in self._running)}
+        if not servers.are_ready(self._cluster, self._keys):
+            signal.signal(signal.SIGINT, signal.default_int_handler)  # Ctrl-C must end a download
+            try:
+                servers.converge(self._cluster, self._keys, self._progress)
+            finally:
+                self._catch_signals()
+        self._note_served()
+
+    def _note_served(self) -> None:
+        self._served = self._cluster
+        self._log(f"queues: {', '.join(self._cluster.queues)}")
+        self._log(f"Flower: {urls.flower(self._cluster)} ({self._cluster.command('flower', '--passwords')})")
+
+    def _start(self, manifest: Manifest) -> None:
+        if errors := self._follow(manifest):
+            self._log(*errors, "tasks wait in their queues until the next save")
+        if errors or self._check:
+            return
+        self._serve()
+        taken = {*Supervisor(self._cluster).states(), *(process.name for process in self._running)}
         for service in self._services:
             free = [slot for slot in _SLOTS if service.name + slot not in taken]
             if not free:
@@ -215,20 +312,24 @@ class _Session:
             process = self._take(service)
             process.start(free[0] if service.is_worker else "")
             self._running.append(process)
+        self._announce(manifest["tasks"])
         self._record()
         self._log(f"started {', '.join(service.name for service in self._running if not service.stopping)}")
 
     def _announce(self, tasks: dict[str, str | None]) -> None:
-        if tasks != self._tasks:
-            self._keys.write_cluster_files(self._cluster, tasks)
-            session.note_tasks(self._cluster)
-            self._tasks = tasks
+        if (self._cluster, tasks) == self._announced:
+            return
+        if not self._is_deployed:
+            snapshot.save_app_settings(self._cluster)
+        self._keys.write_cluster_files(self._cluster, tasks)
+        session.note_tasks(self._cluster)
+        self._announced = self._cluster, tasks
 
     def _launch(self, service: Service) -> Process:
         return Process(service, self._manifest if service is self._check_service else None)
 
-    def _launch_standby(self) -> None:
-        for service in (self._check_service, *self._services):
+    def _launch_standby(self, wanted: Iterable[Service]) -> None:
+        for service in wanted:
             if service.name not in self._standby:
                 self._standby[service.name] = self._launch(service)
 
@@ -249,7 +350,7 @@ class _Session:
         serving = {process.service.name for process in self._running if not process.stopping}
         session = DevSession(
             str(self._source.folder),
-            [service.program for service in self._services],
+            [name for name in self._programs if name.startswith(APP_SERVICES)],
             [
                 *(
                     DevProcess(service.name, service.pid, service.started, service.stopping)
@@ -263,13 +364,15 @@ class _Session:
             self._recorded = session
 
     def _shut_down(self) -> None:
+        self._terminal.stop_listening()
         for process in filter(None, [self._check, *self._standby.values()]):
             process.kill()
         for process in self._running:
             process.stop()
         self._log("stopping; running tasks finish first. Press Ctrl-C again to kill them: they are requeued")
-        self._announce(self._deployed_tasks)
-        pending = {service.program for service in self._services}
+        if self._is_deployed and self._announced:
+            self._announce(self._deployed_tasks)
+        pending = self._replaced
         while pending or self._running:
             if signal.SIGINT in self._signals[1:]:
                 self._kill_all()
@@ -277,14 +380,17 @@ class _Session:
             self._poll()
             time.sleep(_POLL_INTERVAL)
         dev_session.remove(self._cluster)
-        deploy = self._cluster.command("up")
-        self._log(f"the deployed release is running again, without your edits; `{deploy}` deploys them")
+        deploy, down = self._cluster.command("up"), self._cluster.command("cluster down")
+        if self._replaced:
+            self._log(f"the deployed release is running again, without your edits; `{deploy}` deploys them")
+        elif self._served:
+            self._log(f"the servers keep running without workers; `{down}` stops them")
 
     def _kill_all(self) -> None:
         for process in self._running:
             process.kill()
-        for service in self._services:
-            self._supervisor.kill_if_stopping(service.program)
+        for program in self._replaced:
+            Supervisor(self._cluster).kill_if_stopping(program)
 
     def _restore(self, pending: set[str]) -> set[str]:
         """Start the supervisord programs in ``pending``, which `clusterkit dev` had stopped.
@@ -292,10 +398,12 @@ class _Session:
         Return the programs that are not running yet. A program cannot start while its old process is still
         finishing a task, so call this method repeatedly until it returns an empty set.
         """
-        states = self._supervisor.states()
+        supervisor = Supervisor(self._cluster)
+        states = supervisor.states()
+        pending = pending & states.keys()
         for program in pending:
             if states[program] in _NOT_RUNNING:
-                self._supervisor.start(program)
+                supervisor.start(program)
             elif states[program] == "BACKOFF":
                 raise DeployError(
                     f"the deployed service {program} exited during start-up",
@@ -303,8 +411,9 @@ class _Session:
                 )
         return {program for program in pending if states[program] != "RUNNING"}
 
-    def _print_logs(self) -> None:
-        self._show([(name, tail.lines()) for name, tail in self._tails.items()])
+    def _print_logs(self, *, after_debugger: bool = False) -> None:
+        shortened = functools.partial(output.shortened, after_debugger=after_debugger)
+        self._show([(name, list(shortened(tail.lines()))) for name, tail in self._tails.items()])
 
     def _log(self, *lines: str) -> None:
         self._show([("dev", list(lines)), *((name, []) for name in self._tails)])  # aligned with the logs

@@ -309,6 +309,13 @@ def _inspect_app(name: str, *, with_schedule: bool) -> Manifest:
     return described | settings.of(app, described["tasks"])
 
 
+def without_scans(app: Celery) -> Manifest:
+    """Return the tasks, queues and settings of ``app``, without the slow scans of its source and objects."""
+    apps.load_configuration(app)
+    described = manifest(app)
+    return described | settings.of(app, described["tasks"])
+
+
 def load_or_exit(name: str, *, with_schedule: bool = True) -> Manifest:
     """Return the manifest of the app ``name``, or exit with the reason."""
     atexit.register(gc.freeze)  # skips the collection at exit

@@ -1,4 +1,4 @@
-"""How `clusterkit dev` derives its processes from the deployed services, and how they exit."""
+"""How the processes of `clusterkit dev` start and exit."""
 
 from __future__ import annotations
 
@@ -13,16 +13,13 @@ import psutil
 import pytest
 
 from clusterkit.ops.dev import launcher
-from clusterkit.ops.dev.deployed import Service, service
 from clusterkit.ops.dev.processes import Process, Tail
+from clusterkit.ops.dev.services import Service
 from clusterkit.ops.state import dev_session, lock
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
-from clusterkit.runtime.release.environment import packed
 from tests.support.harness import eventually
 from tests.unit.ops.conftest import Inventory
 
-OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}
-UNPACK = "/venv/bin/python -I -m clusterkit.runtime.release.environment"
 #: An app that prints its process id while it is imported, and ignores SIGTERM if it is `stubborn`.
 SLEEPER = """\
 import os, signal, time
@@ -31,33 +28,6 @@ if __name__ == "stubborn":
 print(os.getpid(), flush=True)
 time.sleep(600)
 """
-
-
-def test_a_worker_keeps_its_options_and_secrets_and_gets_a_new_slot() -> None:
-    secrets = packed({"TOKEN": "a,b='c' #%", "PYTHONPATH": "/theirs"})
-    options = {
-        **OPTIONS,
-        "command": f"{UNPACK} /venv/bin/clusterkit-worker run --hostname io.b@localhost --pool gevent",
-        "environment": f'CLUSTERKIT_ENVIRONMENT="{secrets}",CLUSTERKIT_SERVICE="io.b",SHARE="5%%"',
-    }
-    found = service("worker-io.b", options, {"LANG": "C.UTF-8"}, Path("/project/src"))
-    assert (found.name, found.python, found.log) == (
-        "worker-io",
-        Path("/venv/bin/python"),
-        Path("/100%/worker.log"),
-    )
-    assert " ".join(found.arguments) == (
-        "celery --app clusterkit.runtime.services.entry:app worker"
-        " --hostname io{slot}@localhost --pool gevent"
-    )
-    assert found.environment == {
-        "LANG": "C.UTF-8",
-        "SHARE": "5%",
-        "TOKEN": "a,b='c' #%",
-        "PYTHONPATH": "/project/src:/theirs",
-        "CLUSTERKIT_SERVICE": "io{slot}",
-        "CLUSTERKIT_RELEASE": "dev",
-    }
 
 
 @pytest.fixture

@@ -104,7 +104,7 @@ scheduler.scheduler_of(Celery(), lazy=True, schedule_filename="schedule")
 def test_services_run_in_the_apps_folder_and_beat_keeps_its_file(tmp_path: Path, kind: str) -> None:
     python, packages = release(tmp_path)
     (packages / ("app-project" if kind == "package" else "app-source")).mkdir()
-    variables = {"CLUSTERKIT_DEV_SOURCE": str(tmp_path / "venv")} if kind != "folder" else {}
+    variables = {"CLUSTERKIT_DEV_SOURCE": str(tmp_path / "venv")} if kind == "dev" else {}
     output = subprocess.check_output([python, "-c", SERVICE], cwd=tmp_path, env=variables, text=True)
     directory, file = map(Path, output.splitlines())
     assert directory == {"package": tmp_path, "folder": packages / "app-source"}.get(kind, tmp_path / "venv")

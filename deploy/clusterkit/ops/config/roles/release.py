@@ -20,13 +20,9 @@ _READERS: Final = ("clusterkit-worker", "clusterkit-scheduler", "clusterkit-flow
 _LOGIN: Final = re.compile(r"//[^@;]*@")
 
 
-def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-    """Return the arguments of the module `release_install` for each host in ``archives``.
-
-    ``helpers`` has the environment of Flower and the exporter for each monitor.
-    The import gets a copy of the workers' cluster file for all `_READERS`, so its credentials are removed.
-    """
-    cluster, cluster_file = app.cluster, json.loads(app.cluster_file("worker")["content"])
+def import_file(app: App) -> str:
+    """Return the cluster file for importing the app. All `_READERS` can read it, so it has no credentials."""
+    cluster_file = json.loads(app.cluster_file("worker")["content"])
     public = {
         **cluster_file,
         **{key: _LOGIN.sub("//", cluster_file[key]) for key in ("broker_url", "result_url")},
@@ -34,15 +30,24 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
         "queues": [*cluster_file["queues"], _DEFAULT_QUEUE],
         "default_queue": _DEFAULT_QUEUE,
     }
-    if cluster.servers_only:  # the check imports Flower's app, which has none of the user's choices
+    if app.cluster.servers_only:  # the check imports Flower's app, which has none of the user's choices
         public |= {"serializers": [], "app_backend": False, "app_scheduler": ""}
+    return json.dumps(public, sort_keys=True)
+
+
+def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the arguments of the module `release_install` for each host in ``archives``.
+
+    ``helpers`` has the environment of Flower and the exporter for each monitor.
+    """
+    cluster, cluster_file = app.cluster, import_file(app)
     return {
         host: {
             "directory": f"{cluster.home}/releases",
             "id": app.release,
             "archive": str(archive),
             "app": "clusterkit.runtime.app:app" if cluster.servers_only else cluster.celery_app,
-            "cluster_file": json.dumps(public, sort_keys=True),
+            "cluster_file": cluster_file,
             "app_environment": packed(app.environment.of("scheduler")),
             "user": _IMPORTER if cluster.systemd else "",
             "readers": list(_READERS),

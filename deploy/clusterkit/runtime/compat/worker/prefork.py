@@ -353,3 +353,8 @@ def _retire(pool: AsynPool, process: Any) -> None:
     pool._all_inqueues.discard(process.inqW_fd)
     process._controlled_termination = True  # suppresses the error in the log
     process.inq.put(None)
+
+
+def acceptance(job: Any) -> tuple[int, float]:
+    """Return the pid of the pool process that has accepted ``job``, and the monotonic time of that."""
+    return job._worker_pid, job._time_accepted

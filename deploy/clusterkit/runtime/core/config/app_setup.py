@@ -32,7 +32,7 @@ PROJECT_FOLDER: Final = "app-project"
 IGNORED_REQUIREMENTS: Final = "app-ignored-requirements"
 #: The service's own directory, which is writable and outlasts releases.
 STATE_VARIABLE: Final = "CLUSTERKIT_STATE_FOLDER"
-#: Set by `clusterkit dev`: the folder that stands in for `APP_FOLDER`.
+#: Set by `clusterkit dev`: the working directory, if the app is not a package.
 SOURCE_VARIABLE: Final = "CLUSTERKIT_DEV_SOURCE"
 #: The inventory's `umask`. Service managers start every process with 077, which suits only the servers.
 UMASK_VARIABLE: Final = "CLUSTERKIT_UMASK"
@@ -65,10 +65,12 @@ def working_directory(*, for_hook: bool = False) -> Path | None:
     A package's services stay there, because Celery puts the working directory first on `sys.path`: the
     project's files would hide the package's dependencies.
     """
+    if source := os.environ.get(SOURCE_VARIABLE):
+        return Path(source)
     if _recorded().get("working_directory") == "state":
         return None
     if installed(APP_FOLDER).is_dir():
-        return Path(os.environ.get(SOURCE_VARIABLE) or installed(APP_FOLDER))
+        return installed(APP_FOLDER)
     return project_folder() if for_hook else None
 
 
