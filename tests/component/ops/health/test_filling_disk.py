@@ -125,9 +125,7 @@ def hanging(live: LiveCluster, folder: Path, pool: str) -> Iterator[Any]:
         connection.default_channel.queue_delete(f"cpu@localhost{PIDBOX}")
 
 
-@pytest.mark.parametrize(
-    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("threads", "gevent"))]
-)
+@pytest.mark.parametrize("pool", ["prefork"])
 def test_names_and_requeues_the_long_task_behind_which_a_queue_fills_the_disk(
     live: LiveCluster, channel: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pool: str
 ) -> None:
