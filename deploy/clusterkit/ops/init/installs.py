@@ -7,6 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from packaging.utils import canonicalize_name
+
 from clusterkit.ops.build import dependencies, plain_folder
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.env_files import UNKNOWN
@@ -22,6 +24,7 @@ for _flags in (
     ("--only", "--only-group"),
     ("--without", "--no-group"),
     ("--extras", "--extra", "-E"),
+    ("--no-extra",),
     ("--requirement", "-r"),
 ):
     _PARSER.add_argument(*_flags, action="append", default=[], nargs="?", const="")
@@ -33,7 +36,7 @@ def add(result: Translation, folder: Path) -> None:
         return
     place = result.worker.image_place
     defined = dependencies.groups(folder)
-    keys: dict[str, list[str]] = {"dependency_groups": [], "dependency_files": []}
+    keys: dict[str, list[str]] = {"dependency_groups": [], "dependency_files": [], "app_source": []}
     for words in result.worker.image.runs:
         if not (installer := _INSTALLER.search(" ".join(words))):
             continue
@@ -47,8 +50,7 @@ def add(result: Translation, folder: Path) -> None:
         keys["dependency_groups"] += [name for name in groups if name in defined and name not in without]
         files = (Path(name) for name in options.requirement if Path(name).is_relative_to(folder))
         keys["dependency_files"] += [os.path.relpath(file, folder) for file in files]
-        if extras := _names(options.extras) or re.findall(r" \.\[(.+?)\]", " ".join(words)):
-            result.omitted.append(f"{place}: the extras; append [{','.join(extras)}] to `app_source`")
+        keys["app_source"] += _extras(options, words, folder)
     with suppress(ReleaseError):  # the default, or else an export of the lock file, which is the default
         defaults = {file.name for file in dependencies.files(folder)}
         if {*keys["dependency_files"]} == {"requirements.txt"} and defaults - {"pyproject.toml"}:
@@ -57,7 +59,8 @@ def add(result: Translation, folder: Path) -> None:
         wanted = [name for name in names if not (result.is_borrowed and FOR_DEVELOPERS.search(name))]
         if wanted:
             result.dependencies[key] = list(dict.fromkeys(wanted))
-            result.taken.append(f"{place}: `{key}` gets {', '.join(result.dependencies[key])}")
+            what = "the extras " if key == "app_source" else ""
+            result.taken.append(f"{place}: `{key}` gets {what}{', '.join(result.dependencies[key])}")
         if unwanted := sorted(set(names) - set(wanted)):
             result.omitted.append(
                 f"{place}: `{key}` does not get {', '.join(unwanted)}, which may be meant for development"
@@ -66,6 +69,18 @@ def add(result: Translation, folder: Path) -> None:
 
 def _names(values: list[str]) -> list[str]:
     return re.findall(r"[\w.-]+", " ".join(values))
+
+
+def _extras(options: argparse.Namespace, words: list[str], folder: Path) -> list[str]:
+    """Return the extras of the project ``folder`` that the command ``words`` installs."""
+    settings = plain_folder.pyproject(folder)
+    defined = [*settings.get("project", {}).get("optional-dependencies", ())]
+    defined += settings.get("tool", {}).get("poetry", {}).get("extras", ())
+    chosen = defined if "--all-extras" in words else _names(options.extras)
+    # An option may name an extra of another member of a workspace.
+    own = {*map(canonicalize_name, defined)}.difference(map(canonicalize_name, options.no_extra))
+    in_brackets = _names(re.findall(r" \./?\[(.+?)\]", " ".join(words)))
+    return [name for name in chosen if canonicalize_name(name) in own] + in_brackets
 
 
 def _default_groups(command: str, words: list[str], folder: Path) -> list[str]:

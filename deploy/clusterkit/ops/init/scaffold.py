@@ -66,7 +66,8 @@ def init(  # noqa: PLR0913 - one for each option
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
     ``existing`` names the cluster that gets `broker_url` and `result_url`. ``package`` is the requirement
     of an app from a package index, such as `name==1.2`. ``named`` are the files that the user chose.
-    Inventories are written only if the project has none. Their JSON Schemas are brought up to date.
+    Inventories are written only if the project has none. Their JSON Schemas, for editors, are written to
+    the state directory, which git ignores.
 
     Raises:
         BadInputError: the Celery app was not found, or a file cannot be read or written.
@@ -109,7 +110,7 @@ def init(  # noqa: PLR0913 - one for each option
         done.files |= {path: _append(path, text) for path, text in additions.items()}
         # After .gitignore, which must cover the secrets from the start.
         done.files |= {path: _create(path, text) for path, text in new.items()}
-        done.files |= {path: _update(path, text) for path, text in schema.documents(root / CLUSTERS).items()}
+        _update_schemas(root)
         done.warnings += _ignored_by_git(root, [path for path in new if path.name != loader.SECRETS_FILE])
     except OSError as error:
         raise BadInputError(
@@ -129,11 +130,12 @@ def _create(path: Path, text: str) -> str:
     return "created"
 
 
-def _update(path: Path, text: str) -> str:
-    if path.is_symlink() or not path.exists() or path.read_bytes() == text.encode():
-        return _create(path, text)
-    path.write_text(text, encoding="utf-8")
-    return "updated"
+def _update_schemas(root: Path) -> None:
+    for path, text in schema.documents(root / STATE_DIRECTORY).items():
+        committed = root / CLUSTERS / path.name
+        file = committed if committed.exists() else path
+        if _create(file, text) == "kept" and not file.is_symlink():
+            file.write_text(text, encoding="utf-8")
 
 
 def _append(path: Path, text: str) -> str:
@@ -202,13 +204,14 @@ def _inventories(root: Path, found: Detected, existing: str, package: str) -> di
             declared=declared,
             nodes=[] if is_shared else nodes,
             variables=declared.node_variables,
+            source=source,
             port_base=port_bases.get(name),
             existing=name == existing,
         )
         if name == "compose":
             hosts = (resources.KIT / CLUSTERS / name / loader.HOSTS_FILE).read_text(encoding="utf-8")
             files[folder / loader.HOSTS_FILE] = (
-                f"# yaml-language-server: $schema=../hosts.schema.json\n{hosts}"
+                f"# yaml-language-server: $schema=../../../.cluster/hosts.schema.json\n{hosts}"
             )
         else:
             files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts", existing=name == existing)
@@ -292,7 +295,8 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
     """
     if not plain_folder.is_package(found.folder):
         try:
-            dependencies.files(found.folder)
+            keys = found.declared.dependencies
+            dependencies.files(found.folder, keys.get("dependency_files", ()), optional=bool(keys))
         except ReleaseError as error:
             warnings.append(f"{error}: {error.next_step}")
     if found.folder != root or not _discovers_packages(root):

@@ -73,7 +73,7 @@ class Translation:
     node_variables: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The keys `environment` and `secrets` of each node that has its own variables."""
     dependencies: dict[str, list[str]] = field(default_factory=dict)
-    """The keys `dependency_groups` and `dependency_files`."""
+    """The keys `dependency_groups` and `dependency_files`, and the extras for `app_source`."""
     migrations: dict[str, str] = field(default_factory=dict)
     """Each migration command of any service -> its place."""
     is_borrowed: bool = False

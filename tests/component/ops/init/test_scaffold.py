@@ -70,10 +70,9 @@ def test_files_and_their_commented_examples_match_the_schemas_that_they_name(sho
     assert len(files) == 7
     for file in files:
         text = re.sub(r"^# ([a-z_]+: )", r"\1", file.read_text(), flags=re.MULTILINE)
-        file.write_text(re.sub(r"(?m)^rabbitmq_.*", "", text))  # these keys exclude broker_url
+        file.write_text(text)
+        assert "docs/" not in text  # the project has no such folder
         assert errors(file.parent / text.splitlines()[0].partition("$schema=")[2], text) == []
-    hosts = shop / "deploy/clusters/production/hosts.yml"  # the URLs replace these groups
-    hosts.write_text(re.sub(r" +(brokers|results):.*\n", "", hosts.read_text()))
     production = loader.load("production", shop)
     assert production.operator_networks
     assert (len(production.group("monitors")), list(production.alerts.called)) == (2, ["slack", "heartbeat"])
@@ -142,13 +141,15 @@ def test_skips_the_ports_of_a_running_cluster(shop: Path) -> None:
     assert loader.load("local", shop).ports.amqp != taken
 
 
-def test_second_run_updates_only_outdated_schemas(shop: Path) -> None:
+@pytest.mark.parametrize("folder", [".cluster", "deploy/clusters"])
+def test_second_run_updates_only_outdated_schemas(shop: Path, folder: str) -> None:
     scaffold.init(shop)
+    assert not list(shop.glob("deploy/**/*.json"))
+    schema = (shop / ".cluster/settings.schema.json").rename(shop / folder / "settings.schema.json")
     before = contents(shop)
-    (shop / "deploy/clusters/settings.schema.json").write_text("{}")
+    schema.write_text("{}")
     result = CliRunner().invoke(app, ["init", str(shop)])
     assert result.exit_code == 0
-    assert "updated   deploy/clusters/settings.schema.json" in result.output
     assert contents(shop) == before
 
 

@@ -322,3 +322,34 @@ def test_warns_if_git_ignores_a_new_inventory(tmp_path: Path, pattern: str) -> N
     git(tmp_path, "add", ".")
     tracked = subprocess.check_output(["git", "ls-files", "deploy/clusters/local"], cwd=tmp_path, text=True)
     assert [Path(name).name for name in tracked.split()] == ["all.yml", "hosts.yml"]
+
+
+@pytest.mark.parametrize(
+    ("command", "local", "production"),
+    [
+        ("uv sync --all-extras", "[dev,pdf,s3]", "[pdf,s3]"),
+        ("uv sync --all-extras --no-extra s3", "[dev,pdf]", "[pdf]"),
+        ("poetry install --extras 'pdf s3'", "[pdf,s3]", "[pdf,s3]"),
+        ("pip install -e '.[dev]'", "[dev]", ""),
+        ("uv sync --package other --extra theirs", "", ""),
+    ],
+)
+def test_takes_the_extras_of_the_image(tmp_path: Path, command: str, local: str, production: str) -> None:
+    project = '[project]\ndependencies = ["celery"]\noptional-dependencies = {dev = [], pdf = [], s3 = []}'
+    files = {"pyproject.toml": project, "Dockerfile": f"FROM python:3.13\nRUN {command}"}
+    init(tmp_path, files | {"compose.yml": compose(DEVELOPMENT, "build: ., ")})
+    apps = [loader.load(name, tmp_path).app for name in ("local", "production")]
+    assert [(each.location, each.extras) for each in apps] == [
+        (str(tmp_path), local),
+        (str(tmp_path), production),
+    ]
+
+
+def test_does_not_ask_for_the_groups_that_it_has_written(tmp_path: Path) -> None:
+    files = {
+        "pyproject.toml": '[dependency-groups]\nmain = ["celery"]',
+        "Dockerfile": "FROM python:3.13\nRUN pip install --group main",
+        "compose.yml": compose(DEVELOPMENT, "build: ., "),
+    }
+    assert init(tmp_path, files)["warnings"] == []
+    assert loader.load("local", tmp_path).dependency_groups == ("main",)
