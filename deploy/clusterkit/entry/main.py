@@ -11,7 +11,6 @@ import typer
 from clusterkit.extras.cli import compare, drills, importing, lab
 from clusterkit.ops.cli import headings, options
 from clusterkit.ops.cli.main import app, cluster_commands
-from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import ClusterkitError, report
 from clusterkit.runtime.util.pipes import is_read
 
@@ -62,10 +61,7 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     except ClusterkitError as error:
         for cluster in options.loaded:
             error.next_step = options.advice(cluster, error.next_step)
-        code = report(error)
-        if resources.INSTALLED and "docs/" in f"{error} {error.next_step}":
-            typer.echo(f"docs:  {resources.DOCS}", err=True)
-        sys.exit(code)
+        sys.exit(report(error))
     except SystemExit as stop:
         sys.exit(0 if stop.code == 1 and not is_read(printed) else stop.code)
     sys.exit(0)

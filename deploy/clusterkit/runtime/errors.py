@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kombu.exceptions import EncodeError, OperationalError
@@ -33,6 +36,9 @@ __all__ = [
 
 #: False where only the library is installed, such as on a web server or a worker host.
 IN_CHECKOUT = find_spec("clusterkit.ops") is not None
+#: The command's wheel has this library and the guides in `_kit`, in the repository's layout.
+KIT = (Path(__file__).parent / "../../..").resolve()
+_CITED = re.compile(r"(?<![\w./-])docs/[a-z/-]+\.md\b")
 
 
 class ClusterkitError(Exception):
@@ -150,9 +156,22 @@ class DeadLetterError(Exception):
     """Raised by `AsyncResult.get()` when the task's message was dead-lettered. The text gives the reason."""
 
 
+def citations(text: str) -> list[int]:
+    """Return the offsets at which ``text`` has the relative path of an installed guide."""
+    matches = _CITED.finditer(text) if KIT.name == "_kit" else ()
+    return [match.start() for match in matches if os.path.isfile(KIT / match[0])]  # noqa: PTH113 - never raises
+
+
+def linked(text: str) -> str:
+    """Return ``text`` with the full path of each installed guide that it cites."""
+    for start in reversed(citations(text)):
+        text = f"{text[:start]}{KIT}/{text[start:]}"
+    return text
+
+
 def report(error: ClusterkitError) -> int:
     """Print an error and its next step to standard error, and return its exit code."""
-    print(f"error: {error}", file=sys.stderr)  # noqa: T201
+    print(linked(f"error: {error}"), file=sys.stderr)  # noqa: T201
     if error.next_step:
-        print(f"next:  {error.next_step}", file=sys.stderr)  # noqa: T201
+        print(linked(f"next:  {error.next_step}"), file=sys.stderr)  # noqa: T201
     return error.exit_code

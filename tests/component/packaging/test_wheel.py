@@ -191,11 +191,7 @@ def test_hints_name_commands_and_files_that_exist(tool: Path, tmp_path: Path) ->
     assert "clusterkit up" in hint
     assert "on the control machine" not in hint
     hint = run(command, "compose", "up", cwd=tmp_path, code=13)
-    assert "see docs/howto/compose.md\ndocs:  " in hint
-    assert (
-        Path(hint.split()[-1], "howto/compose.md").read_bytes()
-        == (ROOT / "docs/howto/compose.md").read_bytes()
-    )
+    assert (tmp_path / hint.split()[-1]).read_bytes() == (ROOT / "docs/howto/compose.md").read_bytes()
     run("sh", "-c", hint.split("`")[1], cwd=tmp_path)
     assert "clusterkit compose up" in run(command, "status", "--cluster", "compose", cwd=tmp_path, code=13)
 

@@ -40,7 +40,7 @@ all:
 
 _SETTINGS_FILE: Final = """\
 # Settings of the lab `{lab}`. Created by the first `clusterkit lab up`; your edits are kept until
-# `clusterkit lab destroy --lab {lab}` deletes the file. All keys: docs/reference/inventory.md.
+# `clusterkit lab destroy --lab {lab}` deletes the file.
 {app}
 service_backend: systemd
 # Allow `clusterkit drill` to kill, stop and disconnect services.

@@ -8,7 +8,6 @@ from rich.text import Text
 from clusterkit.ops.cli import options
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stderr
 from clusterkit.ops.cli.options import ClusterName, Json  # noqa: TC001 - typer reads the annotations
-from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import project_root
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -66,7 +65,6 @@ def check(
             "skipped": ", ".join(done.untried),
             "found": f"{report.summary()}; see --all, {REFERENCE}" if report.findings else "nothing",
             "note": GENERAL,
-            "docs": str(resources.DOCS) if resources.INSTALLED else "",
             "next": f"fix each error, then run {loaded.command('check')} again" if report.errors else step,
         }
         print_line(text + "\n".join(f"{label:10}{line}" for label, line in lines.items() if line))

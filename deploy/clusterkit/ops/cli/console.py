@@ -12,13 +12,31 @@ lazy from pathlib import Path
 import typer
 from rich.console import Console
 from rich.markup import escape
+from rich.text import Text
 
 from clusterkit.ops.common.progress import Progress
+from clusterkit.runtime import errors
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 lazy from clusterkit.ops.inventory.model import Cluster
 
 
-class _PipeSafeConsole(Console):
+class _LinkingConsole(Console):
+    """A console that completes a path such as `docs/support.md` with the folder of the installed guides."""
+
+    def print(self, *objects: Any, **options: Any) -> None:
+        """Print ``objects``, as `Console.print` does."""
+        super().print(*map(_linked, objects), **options)
+
+
+def _linked(message: object) -> object:
+    if not isinstance(message, Text):
+        return errors.linked(message) if isinstance(message, str) else message
+    for start in reversed(errors.citations(message.plain)):  # by slices, which keep their styles
+        message = Text.assemble(message[:start], f"{errors.KIT}/", message[start:])
+    return message
+
+
+class _PipeSafeConsole(_LinkingConsole):
     """A console that lets the command continue after its pipe closes: `clusterkit cluster up 2>&1 | head`."""
 
     def on_broken_pipe(self) -> None:
@@ -29,7 +47,7 @@ class _PipeSafeConsole(Console):
 def _standard_output() -> Console:
     # A pipe has no width. At Rich's default of 80 columns, tables would split the names that grep looks for.
     has_width = Console().is_terminal or "COLUMNS" in os.environ
-    return Console(width=None if has_width else 200)
+    return _LinkingConsole(width=None if has_width else 200)
 
 
 stdout = _standard_output()
