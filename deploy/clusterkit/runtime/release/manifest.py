@@ -239,7 +239,19 @@ def _async_handlers(app: Celery) -> list[str]:
             functions.append(
                 (f"{getattr(function, '__qualname__', function)}, a receiver of {signal.name}", function)
             )
-    return sorted(name for name, function in functions if inspect.iscoroutinefunction(function))
+    # The tasks of one base class share its method, which needs only one fix.
+    places: dict[tuple[str, object], list[str]] = {}
+    for name, function in sorted(functions, key=lambda pair: (pair[0].startswith("celery."), pair[0])):
+        if inspect.iscoroutinefunction(function):
+            code = getattr(inspect.unwrap(function), "__code__", None)
+            place = (
+                f"{code.co_filename.rpartition('site-packages/')[2]}:{code.co_firstlineno}: " if code else ""
+            )
+            places.setdefault((place, code or name), []).append(name)
+    return [
+        place + first + (f", and {len(others)} more" if others else "")
+        for (place, _), (first, *others) in places.items()
+    ]
 
 
 def _entry_point(task: Any) -> Any:

@@ -425,13 +425,22 @@ def test_async_handlers_and_signal_receivers_are_refused(
         named = refused("async-handler", app)
     finally:
         signals.task_postrun.disconnect(receive)
-    assert named == [
-        "control command flush",
-        "handled.Request.on_timeout",
-        "handled.on_failure",
-        "receive, a receiver of app.on_after_fork",
-        "receive, a receiver of task_postrun",
-        "step.start",
+    assert named == [f"{__file__}:{receive.__code__.co_firstlineno}: control command flush, and 5 more"]
+
+
+def test_an_async_handler_of_a_base_class_is_reported_once(app: Celery) -> None:
+    class Base(app.Task):
+        async def on_success(self, *_: Any) -> None:
+            pass
+
+        async def on_failure(self, *_: Any) -> None:
+            pass
+
+    for name in ("first", "second", "third"):
+        app.task(name=name, shared=False, base=Base)(work)
+    assert [subject.partition(": ")[2] for subject in refused("async-handler", app)] == [
+        "first.on_failure, and 2 more",
+        "first.on_success, and 2 more",
     ]
 
 
