@@ -2,14 +2,14 @@
 
 import os
 import re
-from typing import Final
-lazy from collections.abc import Callable, Iterator
+from typing import Any, Final
+lazy from collections.abc import Callable, Iterator, Mapping
 lazy from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError
-from clusterkit.ops.build.wheels import Target, name_of
+from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError, cause_of
+from clusterkit.ops.build.wheels import Target, best_file, index_files, name_of
 from clusterkit.ops.common.errors import ReleaseError
 lazy from clusterkit.ops.build.app_inputs import App
 
@@ -39,12 +39,13 @@ def is_conflict(error: ToolError) -> bool:
 
 
 def explain(
-    error: ToolError, without: Callable[[tuple[str, ...]], object], target: Target, app: App
+    error: ToolError, without: Callable[[tuple[str, ...]], Mapping[str, Any]], target: Target, app: App
 ) -> ReleaseError:
     """Convert uv's failure ``error`` into an error that lists the dependency conflicts and their fixes.
 
     uv reports only the first conflict, so the callback ``without(names)`` is used to find the others. It must
-    rerun uv without the packages ``names``, and raise `ToolError` if uv fails again.
+    rerun uv without the packages ``names``, and return the others' ``pylock.toml`` tables by name, or raise
+    `ToolError` if uv fails again.
     """
     if not is_conflict(error):
         compiling = BACKEND_FAILURE in error.output
@@ -53,6 +54,7 @@ def explain(
     fixes = []
     ignored: set[str] = set()
     mentioned: set[str] = set()
+    offers: Mapping[str, Any] = {}
     while is_conflict(error) and len(problems) < _MAX_CONFLICTS:
         text = " ".join(error.output.partition("hint:")[0].split())
         names, title, fix = _diagnose(text, target, app)
@@ -63,10 +65,16 @@ def explain(
         ignored |= names
         mentioned |= names | set(_PACKAGE.findall(text))
         try:
-            without(tuple(sorted(ignored)))
+            offers = without(tuple(sorted(ignored)))
             break
         except ToolError as following:
             error = following
+    if unbuilt := re.search(r"Failed to build `([\w.-]+)", error.output):
+        problems.append(f"  {unbuilt[1]} has no wheel, and its build failed:\n    {cause_of(error.output)}")
+        fixes.append(COMPILER_ADVICE)
+    files = {name: best_file(index_files(package), target) for name, package in offers.items()}
+    if sources := [name for name, file in files.items() if file and not file.is_wheel]:
+        problems.append(f"  these packages have no wheel, and may need a compiler: {', '.join(sources)}")
     if name_of(app.wheel) in ignored:
         mentioned |= {"requires-python", "python"}  # the latter is Poetry's
     places = ", ".join(_requirement_lines(app, app.folder, mentioned)) if app.folder else ""

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 from typing import Final
-lazy from collections.abc import Iterator
+lazy from collections.abc import Iterable, Iterator
 
 from clusterkit.ops.build import dependencies, plain_folder, requirements
 from clusterkit.ops.build.private_files import Selection
@@ -53,16 +53,40 @@ def _missing_module(module: str, cluster: Cluster) -> tuple[str, str] | None:
     folder, path = Path(cluster.app.location), module.replace(".", "/")
     if ignored := _ignored_module(path, folder, Selection.of(cluster)):
         return ignored
-    # Only an installed package lists its modules, so go by the usual names: django-debug-toolbar, PyYAML.
-    names = rf"(django|flask|python|py)?{re.escape(module.replace('_', ''))}(binary|python|py)?"
     for requirement, place, line in _unused_requirements(folder, cluster):
-        package = re.split(r"[^\w.-]", requirement)[0]
-        if re.fullmatch(names, re.sub(r"[-_.]", "", package), re.IGNORECASE):
+        if package := _provider(module, requirement):
             return f"{package} is in {place}, which the release does not install", (
                 f"set `{line}` in the inventory. If only development settings import {module}, select other"
                 " settings in `environment` instead"
             )
     return None
+
+
+def _provider(module: str, requirement: str) -> str:
+    """Return the name in ``requirement`` if that package seems to have ``module``, or else ""."""
+    # Only an installed package lists its modules, so go by the usual names: django-debug-toolbar, PyYAML.
+    names = rf"(django|flask|python|py)?{re.escape(module.replace('_', ''))}(binary|python|py)?"
+    package = re.split(r"[^\w.-]", requirement)[0]
+    return package if re.fullmatch(names, re.sub(r"[-_.]", "", package), re.IGNORECASE) else ""
+
+
+def unselected(modules: Iterable[str], folder: Path, cluster: Cluster) -> Iterator[tuple[str, str, str]]:
+    """Yield each module that only an unused list of requirements has, with its package and the list."""
+    settings, groups = plain_folder.pyproject(folder), dependencies.groups(folder)
+    project, poetry = settings.get("project", {}), settings.get("tool", {}).get("poetry", {})
+    files = dependencies.files(folder, cluster.dependency_files, optional=True)
+    lines = (line for file in files if file.suffix == ".txt" for line in requirements.read(file))
+    used = [*project.get("dependencies", ()), *poetry.get("dependencies", ()), *(line.text for line in lines)]
+    used += [package for group in cluster.dependency_groups for package in groups.get(group, ())]
+    if not used:  # only a build can tell what setup.py requires
+        return
+    for extra in re.findall(r"[\w.-]+", cluster.app.extras):
+        used += project.get("optional-dependencies", {}).get(extra, ())
+    unused = list(_unused_requirements(folder, cluster))
+    for module in modules:
+        places = [(package, place) for text, place, _ in unused if (package := _provider(module, text))]
+        if places and not any(_provider(module, text) for text in (*used, *cluster.app.requirements)):
+            yield module, *places[0]
 
 
 def _ignored_module(path: str, folder: Path, selection: Selection) -> tuple[str, str] | None:

@@ -140,7 +140,7 @@ class Resolver:
                 self._suggest_unlocking(request)
             explained = conflicts.explain(
                 error,
-                lambda names: self._compile(replace(request, excluded=(*request.excluded, *names))),
+                lambda names: self._offers(replace(request, excluded=(*request.excluded, *names))),
                 self.target,
                 self._app,
             )

@@ -85,7 +85,11 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
             f"{action} failed: {command[0]} is not installed", next_step=f"apt-get install {command[0]}"
         ) from None
     except subprocess.TimeoutExpired as error:
-        raise ReleaseError(f"{action} timed out after {_TIMEOUT} s", next_step="try again") from error
+        raise ReleaseError(
+            f"{action} timed out after {_TIMEOUT} s",
+            next_step="try again. To avoid compiling a package, choose a version that has a wheel, with"
+            " dependency_overrides or python in the inventory, or list it in exclude_packages",
+        ) from error
     if not done.returncode:
         return done.stdout
     output = done.stdout + done.stderr

@@ -18,6 +18,7 @@ lazy from clusterkit.ops.compose import compose, plan
 lazy from clusterkit.ops.compose import export as exporting
 lazy from clusterkit.ops.inventory import loader
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.deploy import prepare
 lazy from clusterkit.ops.state import identity
 
 DEFAULT_CLUSTER = "compose"
@@ -54,6 +55,7 @@ def up(
       clusterkit compose up --debian forky
     """
     loaded = _load(cluster)
+    prepare.refuse_high_ports(loaded)
     if brokers not in plan.BROKER_COUNTS:
         raise BadInputError(f"unsupported number of brokers: {brokers}", next_step="use 1 or 3")
     project = plan.project(loaded, [variant], brokers)

@@ -107,7 +107,7 @@ def require_eager_imports() -> None:
             "lazy imports are on for the whole process, so Celery would miss tasks and signal handlers,"
             " including its built-in tasks",
             next_step="remove PYTHON_LAZY_IMPORTS=all, -X lazy_imports=all or sys.set_lazy_imports();"
-            " use `lazy import` for single modules (docs/howto/bring-your-own-app.md)",
+            " use `lazy import` for single modules (docs/reference/init.md#the-apps-python-version)",
         )
 
 

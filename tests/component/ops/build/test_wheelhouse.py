@@ -209,6 +209,21 @@ def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_pinned(tmp_p
         pack(tmp_path, kit, shop(tmp_path, "paint==2"))
 
 
+def test_a_conflict_also_names_the_packages_without_a_wheel(tmp_path: Path, kit: Path) -> None:
+    wheel(tmp_path / "index", "easel")
+    sdist(tmp_path, "paint", "1")
+    with pytest.raises(ReleaseError, match=r"(?s)brushs is not in .* may need a compiler: paint\n"):
+        pack(tmp_path, kit, shop(tmp_path, "brushs", "easel", "paint"))
+
+
+def test_a_conflict_also_names_a_package_whose_requirements_cannot_be_read(tmp_path: Path, kit: Path) -> None:
+    sdist(tmp_path, "paint", "1", "raise OSError('paint.h: No such file')")
+    (tmp_path / "paint-1/PKG-INFO").unlink()
+    shutil.make_archive(str(tmp_path / "index/paint-1"), "gztar", tmp_path, "paint-1")
+    with pytest.raises(ReleaseError, match=r"(?s)version of redis .* paint has no wheel.*OSError: paint.h"):
+        pack(tmp_path, kit, shop(tmp_path, "redis>5", "redis<5", "paint"))
+
+
 @pytest.mark.parametrize("paint", ["paint", "paint[gloss]==1"])
 def test_reports_all_conflicts_at_once(tmp_path: Path, kit: Path, paint: str) -> None:
     for package in (("frame", "1", "redis<4", "colours<2"), ("colours", "1"), ("redis", "3"), ("easel", "1")):

@@ -173,8 +173,8 @@ class Settings(Model):
 
     port_base: int | None = Field(default=None, ge=LOWEST_PORT_BASE, le=HIGHEST_PORT_BASE)
     """Base number for all ports: each port is this value plus a fixed offset. Change it to run a second
-    cluster on the same machine. Keep it below 32000: Linux gives higher ports to outgoing connections, so a
-    service may find its port in use. Default: 24000, except with systemd, which uses the standard ports."""
+    cluster on the same machine. A new cluster is refused above 32000, because Linux gives higher ports to
+    outgoing connections. Default: 24000, except with systemd, which uses the standard ports."""
 
     ports: Annotated[Ports, BeforeValidator(none_as_empty)]
     """Overrides for individual ports."""

@@ -1,5 +1,6 @@
 """Report how an app would behave on a cluster, by starting it on this machine. No host is contacted."""
 
+import contextlib
 import os
 import re
 import shutil
@@ -11,13 +12,14 @@ lazy from pathlib import Path
 
 lazy from rich.console import Console
 
-from clusterkit.ops.build import release, wheelhouse
+from clusterkit.ops.build import obstacles, release, wheelhouse
 from clusterkit.ops.build.declared.services import Project
-from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.inventory import env_files
 from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
@@ -70,12 +72,24 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
             f"cluster {cluster.name!r} does not know the app's code, because all of its nodes are external",
             next_step="run clusterkit-worker check in the app's image: docs/howto/external-workers.md",
         )
-    environment = app_environment.load(cluster)
+    prepare.refuse_high_ports(cluster)
+    environment: AppEnvironment | PreflightError
+    try:
+        environment = app_environment.load(cluster)
+    except PreflightError as error:  # the build needs no secrets, and may find further problems
+        environment = error
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     phases = [prepare.BUILD, _IMPORT, *(() if static else (trial.SERVERS, trial.START))]
     with Progress(f"cluster {cluster.name}: check", phases, console) as progress:
         progress.start(prepare.BUILD)
-        built = build_here(cluster, progress.doing)
+        try:
+            progress.notify(*obstacles.of(cluster, _variables(cluster)))
+            built = build_here(cluster, progress.doing)
+        except ReleaseError:
+            progress.notify(*([str(environment)] if isinstance(environment, PreflightError) else ()))
+            raise
+        if isinstance(environment, PreflightError):
+            raise environment
         progress.start(_IMPORT)
         try:
             cluster, manifest = app_settings.imported(
@@ -106,6 +120,15 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         tuple(outcome.started),
         tuple(outcome.untried),
     )
+
+
+def _variables(cluster: Cluster) -> dict[str, str]:
+    """Return the variables with which the app is imported. Secrets are empty, because they may be missing."""
+    variables: dict[str, str] = {}
+    for file in cluster.env_file:
+        with contextlib.suppress(ValueError):  # `app_environment.load` reports it
+            variables |= env_files.read(cluster.root / Path(file).expanduser(), variables)
+    return variables | dict(cluster.environment) | dict.fromkeys(cluster.secrets, "")
 
 
 def left_in_compose(cluster: Cluster, environment: AppEnvironment) -> Manifest:

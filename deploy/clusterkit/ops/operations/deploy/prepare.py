@@ -10,7 +10,7 @@ lazy from collections.abc import Collection, Mapping
 lazy from rich.console import Console
 
 from clusterkit.ops.build import release, servers
-from clusterkit.ops.common.errors import PreflightError, ReleaseError
+from clusterkit.ops.common.errors import InventoryError, PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, advisories, broker_packages, broker_versions, cluster_files
 from clusterkit.ops.config.broker_versions import Offer
@@ -19,12 +19,13 @@ from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory.model.ports import HIGH_BASE, HIGHEST_SAFE_BASE
 from clusterkit.ops.operations.deploy import existing_servers, extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, reachability, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.remote.outcomes import Task
-from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
+from clusterkit.ops.state.credentials import app_environment, keystore, variable_changes, vault
 from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import host_ssh, snapshot
@@ -94,6 +95,15 @@ class EarlyBuild:
     def result(self, targets: set[release.Target]) -> release.Release | None:
         """Return the release if it was built for ``targets``. Raise as `release.build` does."""
         return self._built.result() if self._built and targets == self._targets else None
+
+
+def refuse_high_ports(cluster: Cluster) -> None:
+    """Raise `InventoryError` if a new cluster's `port_base` is unsafe. A deployed one only gets a warning."""
+    if (cluster.port_base or 0) > HIGHEST_SAFE_BASE and not keystore.has_secrets(cluster):
+        raise InventoryError(
+            f"{cluster.ports_place}: port_base {cluster.port_base} {HIGH_BASE}",
+            next_step="choose a lower port_base; nothing was changed",
+        )
 
 
 def prepare(  # noqa: PLR0913 - options by name

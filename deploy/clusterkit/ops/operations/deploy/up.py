@@ -103,6 +103,7 @@ class Deployment:
         self, cluster: Cluster, console: Console, options: Options = _DEFAULTS, verb: targets.Verb = "up"
     ) -> None:
         """Read the app's secrets and the servers' addresses, which may prompt for a passphrase."""
+        prepare.refuse_high_ports(cluster)
         if options.bundle:
             bundle.read(options.bundle)
             cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too

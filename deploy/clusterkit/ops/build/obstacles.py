@@ -1,0 +1,102 @@
+"""Find the variables and packages that the app's import will miss, without building or running the app.
+
+An import stops at its first error, so each would otherwise cost one run of `check`. Only the statements that
+run on every import are read. The app may still set a variable in an unusual way, so nothing here refuses it.
+"""
+
+import ast
+import contextlib
+import re
+import warnings
+from pathlib import Path
+from typing import Final
+lazy from collections.abc import Iterator, Mapping
+
+from clusterkit.ops.build import import_failure, plain_folder
+lazy from clusterkit.ops.inventory.model import Cluster
+
+_ALWAYS_RUN: Final = (ast.Module, ast.ClassDef, ast.Assign, ast.AnnAssign, ast.AugAssign, ast.Expr)
+_ALWAYS_EVALUATED: Final = (ast.Call, ast.keyword, ast.Attribute, ast.BinOp, ast.Dict, ast.List, ast.Tuple)
+#: A read without a default, as `ast.unparse` writes it.
+_REQUIRED: Final = r"(?:os\.)?environ\['(\w+)'\]"
+#: The same with django-environ, environs or python-decouple.
+_BY_LIBRARY: Final = r"|(?:env|config)(?!\.get\(|\.read_env)(?:\.\w+)?\('([A-Z]\w+)'(?:, cast=[\w.()]+)?\)"
+_LIBRARY: Final = re.compile(r"^(from|import) (environs?|decouple)\b", re.MULTILINE)
+#: A variable that the code sets, or for which it declares a default, as in `Env(DEBUG=(bool, False))`.
+_SET: Final = re.compile(r"(?:setdefault\(|environ\[(?='\w+'\] =))'(\w+)'|[( ]([A-Z]\w+)=")
+_SETTINGS: Final = re.compile(r"DJANGO_SETTINGS_MODULE'(?:, |\] = )'([\w.]+)'")
+
+
+def of(cluster: Cluster, variables: Mapping[str, str]) -> list[str]:
+    """Return a message for each kind of obstacle, with files and lines. The app gets the ``variables``."""
+    if cluster.app.kind != "path" or not (folder := Path(cluster.app.location)).is_dir():
+        return []
+    trees: dict[Path, ast.Module] = {}
+    name = cluster.celery_app.partition(":")[0]
+    for module in (name, f"{name}.celery"):
+        _read(module, folder, trees)
+    defaults = _SETTINGS.findall("\n".join(map(ast.unparse, trees.values())))
+    _read(variables.get("DJANGO_SETTINGS_MODULE", defaults[0] if defaults else ""), folder, trees)
+    code = "\n".join(map(ast.unparse, trees.values()))
+    required = re.compile(_REQUIRED + (_BY_LIBRARY if _LIBRARY.search(code) else ""))
+    given = {key.removesuffix("_FILE") for key in variables}.union(variables, *_SET.findall(code))
+    unset: dict[str, str] = {}
+    modules: dict[str, str] = {}
+    for file, node in ((file, node) for file, tree in trees.items() for node in _executed(tree)):
+        place = f"{file.relative_to(folder)}:{getattr(node, 'lineno', 1)}"
+        if isinstance(node, ast.Call | ast.Subscript) and (read := required.fullmatch(ast.unparse(node))):
+            unset.setdefault("".join(read.groups("")), place)
+        for module in _modules(node, ""):
+            modules.setdefault(module.partition(".")[0], place)
+    subjects = {
+        "the app reads these variables without a default, but the inventory does not set them"
+        " (docs/howto/secrets.md)": [f"{place}: {key}" for key, place in unset.items() if key not in given],
+        "the app imports these packages, but the inventory does not select their group, extra or file"
+        " (docs/reference/init.md#dependencies)": [
+            f"{modules[module]}: {package}, which is in {where}"
+            for module, package, where in import_failure.unselected(modules, folder, cluster)
+        ],
+    }
+    return ["\n  ".join([f"{title}:", *lines]) for title, lines in subjects.items() if lines]
+
+
+def _read(module: str, folder: Path, trees: dict[Path, ast.Module]) -> None:
+    """Add ``module``, its packages, and the project's modules that they always import, to ``trees``."""
+    if not re.fullmatch(r"\w+(\.\w+)*", module):
+        return
+    _read(package := module.rpartition(".")[0], folder, trees)
+    path = plain_folder.import_root(folder, module.partition(".")[0]).joinpath(*module.split("."))
+    for file, parent in ((path / "__init__.py", module), (path.with_suffix(".py"), package)):
+        if file not in trees:
+            with (
+                contextlib.suppress(OSError, SyntaxError, ValueError),
+                warnings.catch_warnings(action="ignore"),
+            ):
+                trees[file] = ast.parse(file.read_bytes())
+            for node in _executed(trees[file]) if file in trees else ():
+                for imported in _modules(node, parent):
+                    _read(imported, folder, trees)
+
+
+def _executed(node: ast.AST) -> Iterator[ast.AST]:
+    yield node
+    if isinstance(node, _ALWAYS_RUN + _ALWAYS_EVALUATED):
+        for child in ast.iter_child_nodes(node):
+            yield from _executed(child)
+
+
+def _modules(node: ast.AST, package: str) -> list[str]:
+    """Return the modules that a statement in ``package`` may import, or that Django imports for it."""
+    match node:
+        case ast.Import(is_lazy=0):
+            return [alias.name for alias in node.names]
+        case ast.ImportFrom(is_lazy=0):
+            start = package.rsplit(".", node.level - 1)[:1] if node.level else []
+            return [
+                ".".join([*start, *filter(None, [node.module]), alias.name]).removesuffix(".*")
+                for alias in node.names
+            ]
+        case ast.Assign(targets=[ast.Name(id=name)]) | ast.AugAssign(target=ast.Name(id=name)):
+            values = _executed(node) if name.endswith(("INSTALLED_APPS", "PARTY_APPS")) else ()
+            return [str(value.value) for value in values if isinstance(value, ast.Constant)]
+    return []
