@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from importlib.util import find_spec
@@ -38,7 +37,6 @@ __all__ = [
 IN_CHECKOUT = find_spec("clusterkit.ops") is not None
 #: The command's wheel has this library and the guides in `_kit`, in the repository's layout.
 KIT = (Path(__file__).parent / "../../..").resolve()
-_CITED = re.compile(r"(?<![\w./-])docs/[a-z/-]+\.md\b")
 
 
 class ClusterkitError(Exception):
@@ -156,17 +154,11 @@ class DeadLetterError(Exception):
     """Raised by `AsyncResult.get()` when the task's message was dead-lettered. The text gives the reason."""
 
 
-def citations(text: str) -> list[int]:
-    """Return the offsets at which ``text`` has the relative path of an installed guide."""
-    matches = _CITED.finditer(text) if KIT.name == "_kit" else ()
-    return [match.start() for match in matches if os.path.isfile(KIT / match[0])]  # noqa: PTH113 - never raises
-
-
 def linked(text: str) -> str:
-    """Return ``text`` with the full path of each installed guide that it cites."""
-    for start in reversed(citations(text)):
-        text = f"{text[:start]}{KIT}/{text[start:]}"
-    return text
+    """Return ``text`` with the full path of each guide that it cites, if the guides are installed."""
+    pattern = r"(?<![\w./-])docs/[a-z/-]{1,80}\.md\b"
+    full = re.sub(pattern, lambda path: str(KIT / path[0]) if (KIT / path[0]).exists() else path[0], text)
+    return full if KIT.name == "_kit" else text
 
 
 def report(error: ClusterkitError) -> int:

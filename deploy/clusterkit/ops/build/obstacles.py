@@ -10,13 +10,14 @@ import re
 import warnings
 from pathlib import Path
 from typing import Final
-lazy from collections.abc import Iterator, Mapping
+lazy from collections.abc import Iterator
 
 from clusterkit.ops.build import import_failure, plain_folder
+from clusterkit.ops.inventory import env_files
 lazy from clusterkit.ops.inventory.model import Cluster
 
-_ALWAYS_RUN: Final = (ast.Module, ast.ClassDef, ast.Assign, ast.AnnAssign, ast.AugAssign, ast.Expr)
-_ALWAYS_EVALUATED: Final = (ast.Call, ast.keyword, ast.Attribute, ast.BinOp, ast.Dict, ast.List, ast.Tuple)
+#: The nodes whose children always run.
+_CERTAIN: Final = re.compile(r"Module|ClassDef|\w*Assign|Expr|Call|keyword|Attribute|BinOp|Dict|List|Tuple")
 #: A read without a default, as `ast.unparse` writes it.
 _REQUIRED: Final = r"(?:os\.)?environ\['(\w+)'\]"
 #: The same with django-environ, environs or python-decouple.
@@ -27,14 +28,17 @@ _SET: Final = re.compile(r"(?:setdefault\(|environ\[(?='\w+'\] =))'(\w+)'|[( ]([
 _SETTINGS: Final = re.compile(r"DJANGO_SETTINGS_MODULE'(?:, |\] = )'([\w.]+)'")
 
 
-def of(cluster: Cluster, variables: Mapping[str, str]) -> list[str]:
-    """Return a message for each kind of obstacle, with files and lines. The app gets the ``variables``."""
+def of(cluster: Cluster) -> list[str]:
+    """Return a message for each kind of obstacle, with files and lines."""
     if cluster.app.kind != "path" or not (folder := Path(cluster.app.location)).is_dir():
         return []
+    variables: dict[str, str] = {}
+    for name in cluster.env_file:
+        with contextlib.suppress(ValueError):  # `app_environment.load` reports it
+            variables |= env_files.read(cluster.root / Path(name).expanduser(), variables)
+    variables |= {**cluster.environment, **dict.fromkeys(cluster.secrets, "")}
     trees: dict[Path, ast.Module] = {}
-    name = cluster.celery_app.partition(":")[0]
-    for module in (name, f"{name}.celery"):
-        _read(module, folder, trees)
+    _read(f"{cluster.celery_app.partition(':')[0]}.celery", folder, trees)  # as `celery -A` looks for it
     defaults = _SETTINGS.findall("\n".join(map(ast.unparse, trees.values())))
     _read(variables.get("DJANGO_SETTINGS_MODULE", defaults[0] if defaults else ""), folder, trees)
     code = "\n".join(map(ast.unparse, trees.values()))
@@ -80,7 +84,7 @@ def _read(module: str, folder: Path, trees: dict[Path, ast.Module]) -> None:
 
 def _executed(node: ast.AST) -> Iterator[ast.AST]:
     yield node
-    if isinstance(node, _ALWAYS_RUN + _ALWAYS_EVALUATED):
+    if _CERTAIN.fullmatch(type(node).__name__):
         for child in ast.iter_child_nodes(node):
             yield from _executed(child)
 

@@ -15,8 +15,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from clusterkit.ops.common.progress import Progress
-from clusterkit.runtime import errors
-from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, linked
 lazy from clusterkit.ops.inventory.model import Cluster
 
 
@@ -29,11 +28,9 @@ class _LinkingConsole(Console):
 
 
 def _linked(message: object) -> object:
-    if not isinstance(message, Text):
-        return errors.linked(message) if isinstance(message, str) else message
-    for start in reversed(errors.citations(message.plain)):  # by slices, which keep their styles
-        message = Text.assemble(message[:start], f"{errors.KIT}/", message[start:])
-    return message
+    if isinstance(message, Text) and linked(message.plain) != message.plain:
+        return Text.from_markup(linked(message.markup), emoji=False)
+    return linked(message) if isinstance(message, str) else message
 
 
 class _PipeSafeConsole(_LinkingConsole):

@@ -22,7 +22,6 @@ from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
 from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
-from clusterkit.ops.inventory.model.ports import HIGH_BASE, HIGHEST_SAFE_BASE
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS, HostSource
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
 from clusterkit.runtime import __version__
@@ -369,8 +368,6 @@ class _Loader:
         self._add(rules.problems(written))
         for path, message in rules.warnings(written):
             self._warn(path, message)
-        if settings and (settings.port_base or 0) > HIGHEST_SAFE_BASE:
-            self._warn(("port_base",), HIGH_BASE)
         is_on_hosts = settings and settings.service_backend == "systemd"
         if (
             is_on_hosts

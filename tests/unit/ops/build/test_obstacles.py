@@ -57,8 +57,8 @@ def project(root: Path, files: dict[str, str], **keys: Any) -> Cluster:
     return loader.load("local", root)
 
 
-def found(cluster: Cluster, **variables: str) -> list[str]:
-    return [line.strip() for message in obstacles.of(cluster, variables) for line in message.splitlines()[1:]]
+def found(cluster: Cluster) -> list[str]:
+    return [line.strip() for message in obstacles.of(cluster) for line in message.splitlines()[1:]]
 
 
 def test_lists_each_missing_variable_and_package_once_with_its_line(tmp_path: Path) -> None:
@@ -71,12 +71,12 @@ def test_lists_each_missing_variable_and_package_once_with_its_line(tmp_path: Pa
 
 
 def test_finds_nothing_once_the_inventory_has_them(tmp_path: Path) -> None:
-    cluster = project(tmp_path, DJANGO, app_source=".[pdf]", dependency_groups=["dev"])
-    assert found(cluster, SECRET_KEY="", DATABASE_URL="") == []
+    keys = {"app_source": ".[pdf]", "dependency_groups": ["dev"], "environment": {"SECRET_KEY": "x"}}
+    assert found(project(tmp_path, DJANGO | {"dev.env": "DATABASE_URL=x"}, **keys, env_file="dev.env")) == []
 
 
 def test_reads_only_the_settings_that_the_inventory_selects(tmp_path: Path) -> None:
-    lines = found(project(tmp_path, DJANGO), DJANGO_SETTINGS_MODULE="config.production")
+    lines = found(project(tmp_path, DJANGO, environment={"DJANGO_SETTINGS_MODULE": "config.production"}))
     assert lines == ["config/production.py:2: SENTRY_DSN"]
 
 
@@ -121,5 +121,4 @@ def test_a_high_port_base_is_refused_unless_the_cluster_is_deployed(tmp_path: Pa
         with pytest.raises(InventoryError, match=r"all.yml:3: port_base 32001 is above 32000"):
             command(cluster, Console())
     secrets.of(cluster)
-    up.Deployment(cluster, Console())
-    assert "port_base: is above 32000" in cluster.warnings[0]
+    assert up.Deployment(cluster, Console()).cluster.ports == cluster.ports

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-OTHERS = "docs/ours.md, shop/docs/support.md"
+OTHERS = "docs/ours.md, [bold] shop/docs/support.md"
 MESSAGE = f"see docs/support.md#versions (docs/howto/pools.md), not {OTHERS}"
 
 

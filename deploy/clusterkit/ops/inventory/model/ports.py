@@ -42,12 +42,6 @@ DEFAULT_PORT_BASE: Final = 24_000
 HIGHEST_PORT: Final = 65_535
 LOWEST_PORT_BASE: Final = 1_024
 HIGHEST_PORT_BASE: Final = HIGHEST_PORT - max(PORT_OFFSETS.values())
-#: Linux gives the ports from 32768 to outgoing connections. Only a deployed cluster may have a higher base.
-HIGHEST_SAFE_BASE: Final = 32_000
-HIGH_BASE: Final = (
-    f"is above {HIGHEST_SAFE_BASE}: an outgoing connection can take one of its ports, so that a server fails"
-    " to start"
-)
 Port = Annotated[int, Field(ge=1, le=HIGHEST_PORT)]
 
 

@@ -1,6 +1,5 @@
 """Report how an app would behave on a cluster, by starting it on this machine. No host is contacted."""
 
-import contextlib
 import os
 import re
 import shutil
@@ -19,7 +18,6 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
-from clusterkit.ops.inventory import env_files
 from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
@@ -83,7 +81,7 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
     with Progress(f"cluster {cluster.name}: check", phases, console) as progress:
         progress.start(prepare.BUILD)
         try:
-            progress.notify(*obstacles.of(cluster, _variables(cluster)))
+            progress.notify(*obstacles.of(cluster))
             built = build_here(cluster, progress.doing)
         except ReleaseError:
             progress.notify(*([str(environment)] if isinstance(environment, PreflightError) else ()))
@@ -120,15 +118,6 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         tuple(outcome.started),
         tuple(outcome.untried),
     )
-
-
-def _variables(cluster: Cluster) -> dict[str, str]:
-    """Return the variables with which the app is imported. Secrets are empty, because they may be missing."""
-    variables: dict[str, str] = {}
-    for file in cluster.env_file:
-        with contextlib.suppress(ValueError):  # `app_environment.load` reports it
-            variables |= env_files.read(cluster.root / Path(file).expanduser(), variables)
-    return variables | dict(cluster.environment) | dict.fromkeys(cluster.secrets, "")
 
 
 def left_in_compose(cluster: Cluster, environment: AppEnvironment) -> Manifest:

@@ -19,7 +19,6 @@ from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.inventory.model.ports import HIGH_BASE, HIGHEST_SAFE_BASE
 from clusterkit.ops.operations.deploy import existing_servers, extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, reachability, session
@@ -38,6 +37,7 @@ lazy from clusterkit.ops.state.records.release_entry import How
 
 PREFLIGHT = "Preflight"
 BUILD = "App release"
+_HIGHEST_BASE = 32_000  # Linux gives the ports from 32768 to outgoing connections
 
 
 @dataclass(frozen=True)
@@ -98,11 +98,11 @@ class EarlyBuild:
 
 
 def refuse_high_ports(cluster: Cluster) -> None:
-    """Raise `InventoryError` if a new cluster's `port_base` is unsafe. A deployed one only gets a warning."""
-    if (cluster.port_base or 0) > HIGHEST_SAFE_BASE and not keystore.has_secrets(cluster):
+    """Raise `InventoryError` if a new cluster's `port_base` is unsafe. A deployed cluster keeps its ports."""
+    if (cluster.port_base or 0) > _HIGHEST_BASE and not keystore.has_secrets(cluster):
         raise InventoryError(
-            f"{cluster.ports_place}: port_base {cluster.port_base} {HIGH_BASE}",
-            next_step="choose a lower port_base; nothing was changed",
+            f"{cluster.ports_place}: port_base {cluster.port_base} is above {_HIGHEST_BASE}",
+            next_step="choose a lower port_base, because an outgoing connection can take such a port",
         )
 
 
