@@ -32,7 +32,7 @@ from tests.tools.reference import FOLDER, ROOT, errors
 LIST: Final = ROOT / "deploy" / "surface.txt"
 #: The public modules, relative to `clusterkit.runtime`.
 MODULES: Final = (
-    *("", ".bulk", ".client", ".errors", ".executor", ".joblib_backend"),
+    *("", ".aio", ".bulk", ".client", ".errors", ".executor", ".joblib_backend"),
     *(".script", ".testing"),
 )
 #: Entry -> the properties that users rely on. Gaining one is compatible, except for `required`.

@@ -9,8 +9,9 @@ from clusterkit.runtime import configure
 app = configure(Celery("mycompany"))
 ```
 
-The public API is this package and its modules `client`, `bulk`, `executor`, `joblib_backend`, `errors`,
-`script` and `testing`. All other modules are internal, although their names have no leading underscore.
+The public API is this package and its modules `client`, `aio`, `bulk`, `executor`, `joblib_backend`,
+`errors`, `script` and `testing`. All other modules are internal, although their names have no leading
+underscore.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from clusterkit.runtime.core.builtin import drill, errbacks, probe, stock
 from clusterkit.runtime.core.config import app_choices, json_log
 from clusterkit.runtime.core.config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
 from clusterkit.runtime.core.config.memory_file import MemoryFile
-from clusterkit.runtime.core.publish import chord_bodies, groups
+from clusterkit.runtime.core.publish import chord_bodies, groups, sharing
 from clusterkit.runtime.core.publish.control import Control
 from clusterkit.runtime.core.publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime.core.store import backend
@@ -137,6 +137,7 @@ def protect(app: Celery, *, only_sends: bool = False) -> Celery:
     apps.replace(app, "amqp", AMQP if is_tested else DegradedAMQP)
     apps.replace(app, "control", Control)
     app.clusterkit_send_group = groups.send  # type: ignore[attr-defined, unused-ignore]
+    app.clusterkit_send_task = sharing.send_task  # type: ignore[attr-defined, unused-ignore]
     now = apps.assigned(app)
     before = getattr(app, "clusterkit_assigned", now)
     settings = {**NO_LOSS, **OPERATION}

@@ -9,6 +9,7 @@ second part of the first part of program 7. The run is the task's count of retri
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import datetime as dt
@@ -82,7 +83,7 @@ def owner_in(request: Any) -> Any:
 def owner_for(task: Any) -> Any:
     if "request" in task.context and current_task and current_task.name != "send":
         return owner_in(current_task.request)
-    return variable.get() if "variable" in task.context else getattr(local, "owner", None)
+    return variable.get() if "variable" in task.context else getattr(local, "owner", variable.get())
 
 
 def carrier(base: type, context: str) -> type:
@@ -506,6 +507,10 @@ def send(number: int) -> None:
             with instrument(program.get("sender", "")):
                 if program.get("sender") == "by_name" and type(canvas) is Signature:
                     result = app.send_task(canvas.task, canvas.args, canvas.kwargs, **canvas.options)
+                elif program.get("awaits") and "clusterkit" in sys.modules and "gevent" not in sys.argv:
+                    from clusterkit.runtime import aio  # noqa: PLC0415
+
+                    result = asyncio.run(aio.send(canvas))
                 else:
                     result = canvas.apply_async()
             record(id_of(label), "caller", type(result).__name__)

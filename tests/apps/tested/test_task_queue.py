@@ -20,7 +20,7 @@ from celery.exceptions import Ignore, Reject
 from kombu import Exchange, Queue
 from kombu.exceptions import EncodeError
 
-from clusterkit.runtime import MessageTooLargeError, arguments, configure, submit_many
+from clusterkit.runtime import MessageTooLargeError, aio, arguments, configure, submit_many
 from clusterkit.runtime.testing import TaskQueue
 
 CLOSED = {"broker": "amqp://127.0.0.1:1", "backend": "redis://127.0.0.1:1", "set_as_current": False}
@@ -257,7 +257,7 @@ async def awaiting(self: Task) -> Any:
     await asyncio.sleep(0)
     if not self.request.retries:
         raise self.retry()
-    await asyncio.to_thread(echo.delay, self.request.id)
+    await aio.send(echo.s(self.request.id))
     return self.request.retries
 
 
@@ -265,6 +265,15 @@ def test_runs_an_async_task_with_its_retries(task_queue: TaskQueue) -> None:
     assert task_queue.run(awaiting.s()) == 1
     retry, sent = task_queue.sent
     assert (sent.name, sent.args) == ("echo", [retry.id])
+    assert sent.headers["parent_id"] == retry.id
+
+
+def test_aio_sends_and_waits(task_queue: TaskQueue) -> None:
+    result = asyncio.run(aio.send(group(echo.s(1), echo.s(2)), countdown=5))
+    with pytest.raises(AssertionError, match="drain"):
+        asyncio.run(aio.wait(result[0]))
+    task_queue.drain()
+    assert asyncio.run(aio.wait(result)) == [1, 2]
 
 
 @app.task(name="awaiting_errback")

@@ -56,6 +56,7 @@ def test_script_switches_to_the_checkouts_venv(tmp_path: Path) -> None:
         ["submit.py", "--list"],
         ["result.py", "some-id"],
         ["fibonacci.py", "3"],
+        ["gather.py", "3"],
         ["job.py", "primes"],
         ["crawl.py", "http://example.org"],
         ["mandelbrot.py", "--out", "picture.png"],

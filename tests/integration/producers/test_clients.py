@@ -121,6 +121,12 @@ def test_word_counts_equal_those_of_sort_and_uniq(cluster: LocalCluster) -> None
     assert words_of(done.stdout) == expected
 
 
+@pytest.mark.gate
+def test_gather_waits_for_its_tasks_with_asyncio(cluster: LocalCluster) -> None:
+    done = cluster.run_client("gather.py", "10", "20")
+    assert sorted(done.stdout.splitlines()) == ["10 55", "20 6765"], done.stderr
+
+
 def words_of(output: str) -> dict[str, int]:
     return dict(json.loads(output))
 

@@ -71,6 +71,7 @@ class _Writer:
             context=self._context,
             sender=self._sometimes(_SENDERS),
             errback=self._sometimes("inline task misspelt", 4),
+            awaits=self._sometimes("yes"),
         )
 
     def _value(self, depth: int = 0) -> str:

@@ -45,6 +45,12 @@ def unwrap_proxy(proxy: Any) -> Any:
     return proxy._get_current_object()
 
 
+def cached_state(result: AsyncResult) -> dict[str, Any] | None:
+    """Return the fields of the final state that ``result`` has cached, or None. Never queries the backend."""
+    state: dict[str, Any] | None = result._cache
+    return state
+
+
 def cached_value(result: AsyncResult) -> Any:
     """Return the value or exception that ``result`` has cached, or None. Never queries the backend."""
     return (result._cache or {}).get("result")

@@ -159,6 +159,16 @@ PATCHES: Final = (
         evidence=("celery/kombu#2556",),
     ),
     Patch(
+        "amqp.publishing:patch_send_task",
+        fixes="Each concurrent call takes one of the pool's ten connections, and waits for its own flush of"
+        " the broker's disk.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER,
+        requires=("celery:Celery.send_task", "amqp:Channel._on_close"),
+        test="test_concurrent_calls_share_a_connection_and_wait_for_their_own_confirms",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "app.canvas:patch_canvas",
         fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`."
         " Also, a group waits for the confirm of each member before it sends the next.",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import functools
 import select
+from collections.abc import Callable
 from struct import Struct
 from types import BuiltinFunctionType, NoneType
 from typing import Any, Final
@@ -18,6 +19,7 @@ from amqp.exceptions import MessageNacked, RecoverableConnectionError
 from amqp.serialization import dumps
 from kombu.transport.pyamqp import Channel
 
+from clusterkit.runtime.compat.amqp.wire import has_frame
 from clusterkit.runtime.compat.app import call_path
 from clusterkit.runtime.errors import MessageTooLargeError
 
@@ -26,6 +28,7 @@ _ACK_FRAME: Final = Struct(">BHIHH9xB")
 _METHOD, _SIZE, _BASIC, _ACK, _END = 1, 13, 60, 80, 0xCE
 #: Seconds. After a slower write, the timeout for the confirm is recalculated to meet the deadline.
 _QUICK_WRITE: Final = 0.01
+_READ_SIZE: Final = 2**16
 _LENGTH, _DOUBLE, _FLAGS = Struct(">I").pack, Struct(">d").pack, Struct(">H").pack
 #: The bytes of a header frame besides the message's properties.
 _HEADER_FRAME: Final = 20
@@ -126,9 +129,37 @@ class Burst:
             self.channel.connection.drain_events(timeout=timeout)
 
 
-def _receive(transport: Any) -> Any:
+def has_unread(connection: Any) -> bool:
+    """Return whether a py-amqp ``connection`` has data that polling its socket would not show."""
+    transport = connection.transport
+    return has_frame(transport) or bool(hasattr(transport.sock, "pending") and transport.sock.pending())
+
+
+def read_arrived(connection: Any) -> None:
+    """Handle the frames that have arrived on a readable py-amqp ``connection``, with one read for all."""
+    transport = connection.transport
+    if not has_frame(transport):
+        if not (data := _receive(transport, _READ_SIZE)):
+            raise ConnectionResetError(errno.ECONNRESET, "Server unexpectedly closed connection")
+        transport._read_buffer += data
+    while has_frame(transport):
+        connection.on_inbound_frame(transport.read_frame())
+
+
+def on_close(channel: Any, callback: Callable[[], object]) -> None:
+    """Call ``callback`` if the broker closes ``channel``. py-amqp's error would not say which channel."""
+
+    def close(*_: Any) -> None:
+        channel.send_method(spec.Channel.CloseOk)
+        channel.collect()
+        callback()
+
+    channel._callbacks[spec.Channel.Close] = close
+
+
+def _receive(transport: Any, size: int = _ACK_FRAME.size) -> Any:
     try:
-        return transport._quick_recv(_ACK_FRAME.size)
+        return transport._quick_recv(size)
     except OSError as error:
         if error.errno:  # not an ordinary read timeout
             transport.connected = False

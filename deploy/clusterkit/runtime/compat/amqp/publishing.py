@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import weakref
 from typing import TYPE_CHECKING, Any
@@ -74,6 +75,34 @@ class BaseProducer(kombu.Producer):
         return super()._publish(*args)
 
 
+class Pool(kombu.pools.ProducerPool):
+    """An app's producers in one process, and what its concurrent calls share (`core.publish.sharing`)."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.pid = os.getpid()
+        #: One object for each ``send_task`` in progress.
+        self.calls: set[object] = set()
+        self.lines: dict[Any, Any] = {}
+
+    def is_in_use(self) -> bool:
+        """Return whether any producer is acquired."""
+        return bool(self._dirty)
+
+
+def patch_send_task() -> None:
+    """Pass each ``send_task`` through the app's ``clusterkit_send_task``, which may choose its producer."""
+    send = celery.Celery.send_task
+
+    @functools.wraps(send)
+    def send_task(app: Celery, /, *args: Any, **options: Any) -> Any:
+        choose = vars(app).get("clusterkit_send_task")
+        return choose(send, app, args, options) if choose else send(app, *args, **options)
+
+    send_task.clusterkit_wraps = send
+    celery.Celery.send_task = send_task
+
+
 class BaseAMQP(celery.app.amqp.AMQP):
     """A base class for ``app.amqp`` with public hooks for the producer pool, routes and task sending."""
 
@@ -86,12 +115,12 @@ class BaseAMQP(celery.app.amqp.AMQP):
 
     def own_producer_pool(self) -> Any:
         """Return a producer pool for this app alone. kombu's default pool is shared between apps."""
+        if type(self._producer_pool) is Pool and self._producer_pool.pid != os.getpid():
+            self._forget_connections()  # uWSGI forks without Python's hooks
         if self._producer_pool is None:
             limit = self.app.pool.limit
             connections = kombu.pools.connections[self.app.connection_for_write()]
-            self._producer_pool = kombu.pools.ProducerPool(
-                connections, limit=limit, Producer=self.pooled_producer
-            )
+            self._producer_pool = Pool(connections, limit=limit, Producer=self.pooled_producer)
         return self._producer_pool
 
     def pooled_producer(self, connection: kombu.Connection) -> Any:

@@ -212,7 +212,7 @@ def read_messages(connection: Any, loop: Any) -> None:
                 _read_more(connection.transport)
                 continue
             # Setting a timeout costs system calls, which a buffered frame does not need.
-            connection.blocking_read(None if _has_frame(connection.transport) else 0)
+            connection.blocking_read(None if has_frame(connection.transport) else 0)
     except TimeoutError:
         return
     except OSError as error:
@@ -235,7 +235,8 @@ def _read_more(transport: Any, timeout: float = 0) -> None:
     transport._read_buffer += data
 
 
-def _has_frame(transport: Any) -> bool:
+def has_frame(transport: Any) -> bool:
+    """Return whether the read buffer of a py-amqp ``transport`` holds a whole frame."""
     buffer = transport._read_buffer
     size = len(buffer) - _FRAME_OVERHEAD
     return size >= 0 and size >= int.from_bytes(buffer[3:7], "big")
@@ -248,10 +249,10 @@ def _drain_events(connection: Any, timeout: float | None = None) -> None:
     else:
         connection.drain_events(timeout)
     deadline = time.monotonic() + _MAX_DRAIN_TIME
-    while connection.connected and _has_frame(connection.transport) and time.monotonic() < deadline:
+    while connection.connected and has_frame(connection.transport) and time.monotonic() < deadline:
         if splitter and splitter.split():
             return
-        if connection.connected and _has_frame(connection.transport):
+        if connection.connected and has_frame(connection.transport):
             connection.blocking_read()
 
 

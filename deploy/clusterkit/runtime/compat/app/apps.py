@@ -47,7 +47,8 @@ def _rarely_set(name: str) -> property:
         keys = spellings(conf.prefix)
         if type(conf.maps[-1]) is dict:  # otherwise this read must load the configuration
             values = [source[key] for source in conf.maps for key in keys if key in source]
-            if len(values) == 1:  # the precedence of several values depends on Celery's version
+            # The precedence of different values depends on Celery's version.
+            if values and (len(values) == 1 or (len(values) == 2 and values[0] is values[1])):  # noqa: PLR2004
                 return values[0]
         return conf.__getattr__(name)
 
@@ -65,6 +66,13 @@ class _SettingsWithoutEnvironment(Settings):
     task_always_eager = _rarely_set("task_always_eager")
     task_send_sent_event = _rarely_set("task_send_sent_event")
     broker_pool_acquire_timeout = _rarely_set("broker_pool_acquire_timeout")
+    task_repr_maxlevels = _rarely_set("task_repr_maxlevels")
+
+    def __getitem__(self, key: str) -> Any:
+        """Read an assigned setting without first deriving its other spellings, which it precedes."""
+        if type(self.changes) is dict and key in self.changes and not (self.prefix or self.key_t):
+            return self.changes[key]
+        return super().__getitem__(key)
 
     def without_defaults(self) -> Settings:
         """Return the settings that `inspect conf` shows, without the URLs that clusterkit has cleared.

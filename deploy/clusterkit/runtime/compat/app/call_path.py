@@ -42,9 +42,11 @@ def is_library(method: Any) -> bool:
     """Return whether ``method`` is a function or a method of one of `_LIBRARIES`."""
     # A wrapper can copy `__module__`, and a proxy can pass `isinstance`.
     function = method.__func__ if type(method) is MethodType else method
-    return type(function) is FunctionType and f"{function.__globals__.get('__name__')}.".startswith(
-        _LIBRARIES
-    )
+    if type(function) is not FunctionType:
+        return False
+    inner = getattr(function, "clusterkit_wraps", None)
+    module = f"{function.__globals__.get('__name__')}."
+    return module.startswith(_LIBRARIES) and (inner is None or is_library(inner))
 
 
 def can_change_arguments(app: Any, name: str) -> bool:

@@ -85,7 +85,7 @@ def announcing(publish: Callable[..., Any], tasks: Mapping[str, Any]) -> Callabl
 
     def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
         result = publish(producer, name, message, **options)
-        if not hasattr(producer, "captured"):  # otherwise a pipeline publishes and announces the message
+        if not getattr(producer, "is_announced", False):
             queue = options.get("queue") or options.get("routing_key")
             connection = getattr(producer, "connection", None)
             task_sent(connection, message.headers, getattr(queue, "name", queue), tasks, message.body)

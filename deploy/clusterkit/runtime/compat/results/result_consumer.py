@@ -124,7 +124,10 @@ class _PubSub(redis.client.PubSub):
 
 
 class ResultConsumer(_Consumer):
-    """A result consumer that resubscribes after a lost connection, and also polls every 10 s."""
+    """A result consumer that resubscribes after a lost connection, and also polls every 10 s.
+
+    It connects at its first wait, so a process that only sends tasks has no subscriptions.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -134,6 +137,8 @@ class ResultConsumer(_Consumer):
         self._listeners: dict[int, tuple[set[str], Callable[[Any], object]]] = {}
         #: For each wait: the errors of the undecodable results that it has yet to look at, by task id.
         self._undecodable: dict[int, dict[str, Exception]] = {}
+        #: The keys that may have been stored before their subscription began, and have not been read since.
+        self._unread: set[bytes] = set()
         self._decode_result = self._decode_or_error
 
     def _decode_or_error(self, stored: bytes) -> Any:
@@ -157,6 +162,11 @@ class ResultConsumer(_Consumer):
             if on_interval:
                 on_interval()
 
+        self._connect()
+        if not on_message:  # `on_wait_for_pending` reads them, but reports nothing
+            self._unread.difference_update(
+                map(self._get_key_for_task, filter(None, _ids_of(result, with_parents=False)))
+            )
         self._undecodable[id(errors)] = errors
         if on_message and self.app.conf.get("result_backend_thread_safe"):
             # Celery has one `on_message` for all threads and greenlets that share the backend.
@@ -185,18 +195,29 @@ class ResultConsumer(_Consumer):
             self._consume_from(initial_task_id)
 
     def consume_from(self, task_id: str) -> None:
-        """Subscribe to a task's result. If the store is down, subscribe later instead of blocking."""
+        """Subscribe to a task's result. Before the first wait, or if the store is down, subscribe later."""
+        key = self._get_key_for_task(task_id)
         with self._locked():
-            if self._lost_since is None:
+            if key not in self.subscribed_to:
+                self._unread.add(key)
+            # With gevent and eventlet, a greenlet calls the callbacks of `then` without a wait.
+            if self._lost_since is None and (self._pubsub or isinstance(self.drainer, greenletDrainer)):
                 super().consume_from(task_id)
                 return
-            key = self._get_key_for_task(task_id)
             self._pending_unsubscribe.discard(key)
             self.subscribed_to.add(key)
+
+    def _connect(self) -> None:
+        if self._pubsub is None:
+            with self._locked(), self.reconnect_on_error():
+                if self._pubsub is None and self._lost_since is None and self.subscribed_to:
+                    self._pubsub = self._new_pubsub()
+                    self._pubsub.subscribe(*self.subscribed_to)
 
     def cancel_for(self, task_id: str) -> None:
         """Unsubscribe from a task's result. Every `AsyncResult` calls this when it is garbage collected."""
         if self.subscribed_to:
+            self._unread.discard(self._get_key_for_task(task_id))
             super().cancel_for(task_id)
 
     def on_wait_for_pending(self, result: Any, **options: Any) -> None:
@@ -223,6 +244,9 @@ class ResultConsumer(_Consumer):
                 remember(pending, stored and self.backend.decode_result(stored))
                 if pending._cache and (bucket := self.buckets.pop(pending, None)) is not None:
                     bucket.append(pending)
+                # Another object with this id is still waiting, and the result's message may never come.
+                if stored and pending._cache and self._get_key_for_task(pending.id) in self.subscribed_to:
+                    self.on_state_change(self.backend.decode_result(stored), None)
 
     def drain_events_until(
         self, p: Any, timeout: float | None = None, on_interval: Callable[[], object] | None = None
@@ -267,6 +291,12 @@ class ResultConsumer(_Consumer):
         if self._lost_since is not None and not self._resubscribe():
             time.sleep(min(timeout or 1.0, 1.0))
             return
+        self._connect()
+        if self._unread:
+            with self._locked(), self.reconnect_on_error():
+                unread, self._unread = self._unread, set()
+                self._read(list(unread & self.subscribed_to))
+            return  # the caller's result may have been among them
         super().drain_events(timeout)
         if time.monotonic() - self._polled_at >= _POLL_INTERVAL:
             with self._locked(), self.reconnect_on_error():
@@ -320,9 +350,13 @@ class ResultConsumer(_Consumer):
 
     def _poll(self) -> None:
         self._polled_at = time.monotonic()
-        if not self.subscribed_to:
+        self._unread.clear()
+        self._read(list(self.subscribed_to))
+
+    def _read(self, keys: list[bytes]) -> None:
+        if not keys:
             return
-        keys, unfinished = list(self.subscribed_to), {}
+        unfinished = {}
         for key, stored in zip(keys, self.backend.fail_fast_client.mget(keys), strict=True):
             meta = self._decode_result(stored) if stored else {"status": states.PENDING}
             if stored:

@@ -97,7 +97,7 @@ class TimedProducer(kombu.Producer):
             if not retry or time.monotonic() + RETRY_INTERVAL >= give_up_at:
                 refusal = None if was_connected else self._refusal
                 of_task = "task" in (options.get("headers") or ())
-                raise _timeout_error(problem, refusal, seconds, of_task=of_task) from problem
+                raise timeout_error(problem, refusal, seconds, of_task=of_task) from problem
             time.sleep(RETRY_INTERVAL)
 
     def publish_once(self, seconds: float, body: Any, *args: Any, **options: Any) -> Any:
@@ -142,7 +142,7 @@ class TimedProducer(kombu.Producer):
         self.revive(self.connection)
 
 
-def _timeout_error(
+def timeout_error(
     problem: Exception, refusal: Exception | None, seconds: float | None, *, of_task: bool
 ) -> errors.PublishTimeoutError:
     """Return the error of a publish. ``refusal`` is why it never had a connection, if so."""

@@ -62,12 +62,11 @@ class Captured:
     serializer: str
     compression: str | None
     args_body: Any
+    is_mandatory: bool
+    is_immediate: bool
 
-    def to_message(self, app: Celery, number: int) -> Message:
-        """Return this message of ``app`` with its AMQP properties and body as bytes, ready to publish.
-
-        ``number`` is the task's position in a bulk submission. It identifies the task if publishing fails.
-        """
+    def encoded(self, number: int) -> Message:
+        """Return this message with its AMQP properties and body as bytes, ready to publish."""
         content = self.content
         return Message(
             number,
@@ -76,11 +75,19 @@ class Captured:
             confirms.encode_properties(content),
             _encoded(content.body, content.properties["content_encoding"]),
             content.properties.get("priority") or 0,
-            notice=announcer.notice(
-                content.headers, self.routing_key, apps.registered_tasks(app), self.args_body
-            ),
-            source=(content.headers, self.routing_key, self.args_body),
         )
+
+    def to_message(self, app: Celery, number: int) -> Message:
+        """Return this message of ``app`` for a pipeline, which also announces it.
+
+        ``number`` is the task's position in a bulk submission. It identifies the task if publishing fails.
+        """
+        message, headers = self.encoded(number), self.content.headers
+        message.notice = announcer.notice(
+            headers, self.routing_key, apps.registered_tasks(app), self.args_body
+        )
+        message.source = (headers, self.routing_key, self.args_body)
+        return message
 
 
 def _encoded(body: Any, encoding: str) -> bytes:
@@ -97,8 +104,8 @@ def check_size(message: Message, task: Any, largest: int) -> None:
 class CapturingProducer(BaseProducer):
     """A producer that collects messages in ``captured`` instead of publishing them."""
 
-    #: Stops the result backend from subscribing to the result when the task is sent.
-    subscribes = False
+    #: Whether something else announces the task, as a pipeline does after the confirm.
+    is_announced = True
 
     def __init__(self, connection: kombu.Connection) -> None:
         super().__init__(None)
@@ -134,7 +141,18 @@ class CapturingProducer(BaseProducer):
         where = target(exchange, routing_key, mandatory=mandatory, immediate=immediate)
         original, serializer, compression = self._unserialized
         self.captured.append(
-            Captured(content, exchange, routing_key, where, declare, serializer, compression, original)
+            Captured(
+                content,
+                exchange,
+                routing_key,
+                where,
+                declare,
+                serializer,
+                compression,
+                original,
+                mandatory,
+                immediate,
+            )
         )
 
 

@@ -171,7 +171,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
                 if options.get(f"{field}repr") is None:
                     options[f"{field}repr"] = hidden_arguments.text(self.app, running.request, field)
         if type(args) in {tuple, list} and type(kwargs or {}) is dict and call_path.has_stock_argsrepr():
-            levels = self.app.conf.get("task_repr_maxlevels", 3)
+            levels = getattr(self.app.conf, "task_repr_maxlevels", 3)
             if options.get("argsrepr") is None:
                 options["argsrepr"] = argsrepr.text(args or (), self.argsrepr_maxsize, levels)
             if options.get("kwargsrepr") is None:
@@ -215,6 +215,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
             headers = options["headers"] = extended(carried, own)
             sender.describe(self.app, release, name, message, headers)
             delays.round_up(self.app, message, options)
+            if hasattr(producer, "defer"):  # `aio` does the rest
+                return producer.defer(send, name, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):
                     if (group := in_group.top) is not None:

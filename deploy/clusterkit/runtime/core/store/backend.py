@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import redis.exceptions
 from celery import signals, states
 from celery.app.task import Context
+from celery.backends import base
 from celery.contrib.abortable import ABORTED
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.result import ResultSet
@@ -167,17 +168,13 @@ class Backend(EncodingBackend):
 
     ResultConsumer = ResultConsumer
     without_retries = staticmethod(without_retries)  # for `ResultConsumer`
+    on_task_call = base.Backend.on_task_call  # does nothing: only a wait subscribes to a result
 
     def get_key_for_task(self, task_id: Any, key: Any = "") -> bytes:
         """Return the key of a task's result, faster than Celery: a wait needs it several times per task."""
         if type(task_id) is str and task_id and not key:
             return self.task_keyprefix + task_id.encode()  # type: ignore[no-any-return]
         return super().get_key_for_task(task_id, key)  # type: ignore[no-any-return]
-
-    def on_task_call(self, producer: Any, task_id: str) -> None:
-        """Subscribe to the result of a task before it is sent, unless ``producer.subscribes`` is False."""
-        if getattr(producer, "subscribes", True):
-            super().on_task_call(producer, task_id)
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[Any]:
         """Yield a group's results as they arrive, without waiting for tasks that ignore their result."""

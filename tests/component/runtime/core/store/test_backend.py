@@ -773,7 +773,8 @@ def test_a_timeout_ends_a_wait_while_the_store_is_down(
     with running(tmp_path, replicated=False) as store:
         worker, producer = store.app("worker").backend, store.app("producer")
         waited_for = result()
-        producer.backend.on_task_call(None, "last")  # subscribes, as sending does
+        with pytest.raises(CeleryTimeoutError):
+            producer.AsyncResult("last").get(timeout=0.01)  # subscribes
         store.stop()
         with pytest.raises(WaitTimeoutError):
             client.wait(waited_for, timeout=0.1)
