@@ -204,16 +204,6 @@ def _source(module: str) -> str:
     return f"src/clusterkit/{module}.py" if "/" in module else f"src/{module}.py"
 
 
-def _merged(names: list[str]) -> Group:
-    """Return the union of these groups."""
-    merged = Group({}, [])
-    for name in names:
-        merged.tests.extend(GROUPS[name].tests)
-        for module, functions in GROUPS[name].targets.items():
-            merged.targets[module] = f"{merged.targets.get(module, '')} {functions}"
-    return merged
-
-
 def _copy(work: Path, group: Group) -> None:
     ignore = shutil.ignore_patterns("__pycache__", ".*")
     shutil.copytree(ROOT / "deploy/clusterkit", work / "src/clusterkit", ignore=ignore)
@@ -273,8 +263,14 @@ def _report(work: Path, group: Group) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    group = _merged([name for name in GROUPS if name in arguments] or list(GROUPS))
     patterns = [argument for argument in arguments if argument not in GROUPS]
+    KILLS.unlink(missing_ok=True)
+    # Each group gets new clusters, because its tests leave queues and connections that disturb the others'.
+    for name in [name for name in GROUPS if name in arguments] or GROUPS:
+        _run(GROUPS[name], patterns)
+
+
+def _run(group: Group, patterns: list[str]) -> None:
     with tempfile.TemporaryDirectory(prefix="clusterkit-mutants-") as folder, contextlib.ExitStack() as stack:
         work, tools = Path(folder), ROOT / ".cluster" / f".{MUTMUT}"
         if not tools.exists():
@@ -283,7 +279,6 @@ def main(arguments: list[str]) -> None:
                 [BIN / "pip", "install", "--quiet", "--no-compile", "--target", tools, *pins], check=True
             )
         _copy(work, group)
-        KILLS.unlink(missing_ok=True)
         stack.enter_context(sharedbroker.for_this_run())
         for _ in range(PROCESSES):
             stack.enter_context(livecluster.running(work))
