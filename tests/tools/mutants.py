@@ -67,6 +67,8 @@ TESTS = [
     "tests/unit/runtime/worker/test_result_store.py",
     "tests/unit/runtime/worker/execute/test_revokes.py",
     "tests/component/runtime/worker/admit/test_keys.py::test_a_duplicate_is_skipped_only_after_a_success",
+    "tests/component/runtime/worker/admit/test_keys.py::test_a_held_task_keeps_its_lease_until_it_starts_or_is_dropped",
+    "tests/component/runtime/worker/admit/test_keys.py::test_only_starts_count_towards_a_rate_limit",
     "tests/unit/runtime/worker/execute/test_error_boundary.py::test_an_error_in_the_main_process_rejects_only_its_own_message",
 ]
 

@@ -31,6 +31,7 @@ from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
 from clusterkit.runtime.core import backoff
 from clusterkit.runtime.core.publish import deadline
+from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
 from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import FAILURES, Selection
@@ -394,15 +395,20 @@ def test_a_message_that_arrives_during_a_shutdown_is_requeued(worker: Worker, fa
     assert (faults.tap.settled, worker.app.runs) == (["requeue"], [])
 
 
-def test_a_skipped_duplicate_counts_in_its_chord(worker: Worker) -> None:
-    """The first run stores its result, but is not counted, as if its process had died in between."""
+@pytest.mark.parametrize("runs", [1, 2])
+def test_a_skipped_duplicate_counts_in_its_chord(worker: Worker, runs: int, monkeypatch: Any) -> None:
+    """The first run stores its result, but is not counted, as if its process had died in between.
+
+    If the app can change the body's arguments, only a second run of the last header task may send the body.
+    """
+    monkeypatch.setattr(task_context, "can_change_arguments", lambda *_: runs == 2)
     worker.run("succeed", **(call := {SENT: time.time()}))
     part, body = worker.id, f"{worker.id}-body"
     worker.app.backend.set_chord_size(part, 1)
     callback = worker.app.signature("succeed", queue=OTHER, task_id=body)
     worker.body = json.dumps([["é"], {}, {"chord": callback}]).encode()
     worker.run("succeed", id=part, group=part, group_index=0, **call, **{REDELIVERED: True})
-    assert (worker.app.runs, worker.faults.tap.settled) == ([part], ["ack", *MOVED])
+    assert (worker.app.runs, worker.faults.tap.settled) == ([part] * runs, ["ack", *MOVED])
     worker.take(OTHER, body)
 
 
