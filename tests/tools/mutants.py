@@ -96,6 +96,7 @@ GROUPS = {
         [
             "tests/unit/ops/health/test_probes.py",
             "tests/unit/ops/health/test_jobs.py",
+            "tests/unit/runtime/monitor/catalogue/test_stopped_flows.py",
             "tests/unit/ops/health/test_status.py",
             "tests/unit/runtime/worker/node/test_stalls.py",
             "tests/unit/runtime/worker/test_retrying.py",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -125,6 +126,17 @@ def test_a_full_node_counts_as_busy_only_while_it_reports(app: Celery) -> None:
 def test_a_reporting_node_with_a_free_slot_must_answer(app: Celery) -> None:
     with pytest.raises(ClusterUnhealthyError, match=ONLY_CPU_IS_SILENT):
         verify(app, lambda: node_reports.write(app.backend.client, "cpu@localhost", report("work", 5, 1)))
+
+
+def test_a_working_node_counts_as_busy_only_while_its_probes_wait(app: Celery) -> None:
+    started = itertools.count(5)
+
+    def work() -> None:
+        node_reports.write(app.backend.client, "cpu@localhost", report("work", next(started), 1))
+
+    assert verify(app, work).busy == {"cpu": ["cpu@localhost"]}
+    with pytest.raises(ClusterUnhealthyError, match=ONLY_CPU_IS_SILENT):
+        verify(app, lambda: (work(), answer(app, "cpu", "FAILURE")))
 
 
 @pytest.mark.parametrize(("is_stuck", "expected"), [(False, [9, 9]), (True, [])])
