@@ -56,6 +56,8 @@ app.task(work, name="both", bind=True, clusterkit_unique_key="{key}", clusterkit
 app.task(work, name="rare", bind=True, clusterkit_unique_key="{key}", rate_limit="1/h")
 for name in ("pay", "refund"):
     app.task(work, name=name, bind=True, rate_limit="1/h", clusterkit_rate_limit_key="bank:{key}")
+app.task(work, name="plain", bind=True)
+app.task(work, name="metered", bind=True, rate_limit="12/m")
 app.task(work, name="own attribute", bind=True, debounce=3_600)
 
 

@@ -105,7 +105,7 @@ def test_one_command_stops_a_job_and_leaves_its_failures_to_be_retried(
     assert revoke(cluster, "JOB=a", "STATE=running", "TERMINATE=1")["revoked"] == 2
     ends = {"SUCCESS": ran, "FAILURE": 2, "REVOKED": left}
     eventually(lambda: stored(cluster, job) == ends, what=f"the results are {ends}", cluster=cluster)
-    shows(page, "/jobs", "Revoked", "200 of 200 (100 %)", f"{left} revoked")
+    shows(page, "/jobs", "Revoked", f"{200 - left} of 200 (", f"{left} revoked")
     entries = eventually(lambda: audited(page, job.id(199)), what="the revoke is audited")
     assert [outcome for _, outcome in entries] == ["partly done"]
 

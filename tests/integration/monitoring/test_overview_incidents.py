@@ -1,21 +1,17 @@
 """An open Overview during an overload, a stuck queue, a killed node and a burst of failures.
 
 `TEST_SEED` selects their order and sizes. `TEST_IDLE_SECONDS=3600` makes the idle period an hour.
-`TEST_RECORDING=FILE` saves the facts, as in `support/inputs/backlogs.json`, which `test_backlog.py` replays.
 """
 
 # ruff: noqa: S311 - a seeded load
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import re
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, replace
-from pathlib import Path
 
 import psutil
 import pytest
@@ -25,8 +21,6 @@ from playwright.sync_api import Page
 from clusterkit.ops.config import urls
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.core.store import node_reports
-from clusterkit.runtime.monitor.queues import statistics
 from tests.support.clients import browser
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.harness import WAIT_TIMEOUT, kill
@@ -45,33 +39,13 @@ class Run:
         self.cluster, self.app, self.page = cluster, app, page
         self.control = session.operator_app(cluster.model).control
         self.random = random.Random(SEED)
-        self.recording: dict[str, list[object]] = {}
         self.scene = ""
-        self._next_record = 0.0
 
     def send(self, number: int, task: str, *args: object, queue: str) -> list[str]:
         return [self.app.send_task(task, args, queue=queue).id for _ in range(number)]
 
     def verdict(self) -> str:
-        if time.monotonic() > self._next_record:
-            self._next_record = time.monotonic() + 5
-            self._record()
         return " ".join(self.page.locator("#contents > .alert").all_inner_texts())
-
-    def _record(self) -> None:
-        broker = session.monitor(self.cluster.model)
-        waiting = {
-            name: {"consumers": queue.consumers} | asdict(queue.samples)
-            for name, queue in statistics.with_samples(broker.queues(), broker.get, broker.vhost).items()
-            if name in {"default", "io"} and queue.samples.waiting
-        }
-        with session.store(self.cluster.model) as store:
-            reports = {
-                node: asdict(replace(report, host=None, tasks={SLEEP: report.tasks[SLEEP]}))
-                for node, report in node_reports.read(store).items()
-                if node.startswith("io" if self.scene == "stuck" else "default")
-            }
-        self.recording.setdefault(self.scene, []).append({"backlogs": waiting, "reports": reports})
 
     def wait_for(self, pattern: str, what: str, each_second: Callable[[], object] = lambda: None) -> None:
         started = time.monotonic()
@@ -103,9 +77,6 @@ def run(cluster: LiveCluster, app: Celery) -> Iterator[Run]:
         made = Run(cluster, app, page)
         made.wait_for(GREEN, "green")
         yield made
-    if path := os.environ.get("TEST_RECORDING"):
-        del made.recording[""]
-        Path(path).write_text(json.dumps(made.recording, separators=(",", ":")))
 
 
 def idle(run: Run) -> None:

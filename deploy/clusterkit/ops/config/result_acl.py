@@ -117,12 +117,14 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "retry",
-        "Carries out, records and lists the actions of administrators in Flower; cannot store a result",
+        "Carries out, records and lists the actions of administrators in Flower, and stores the queues'"
+        " waits; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush +lrange)"
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"
         f" (~{schedule_keys.REQUESTS} +sadd +srem +expire) (~{_REVOKED} +zmscore) (~{store_keys.TASKS} +get)"
+        f" (~{store_keys.WAITS} +get +set)"
         f" (~{_GROUPS}.s +exists)"  # whether the chord of a retried task is still open
         f" (~{schedule_keys.ANSWER}* {_TIMETABLE} +get +exists)",
         _FIND_MASTER,

@@ -197,6 +197,8 @@ class Report:
     """The latest crashes of the last hour."""
     pinning: dict[str, Pinning] = field(default_factory=dict)
     """By queue: the oldest running task, unless the broker compacts its logs."""
+    restarts: int = 0
+    """How often in a row the node has died, and was back within a minute."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -99,6 +99,10 @@ HANGS: Final = _local(f"{EXECUTIONS}hangs")
 COUNTS: Final = _local(f"{EXECUTIONS}counts")
 #: Prefix of the records of paused queues (`pauses`).
 PAUSES: Final = _key(f"{COUNTS}:paused:", moves=False, is_backed_up=True)
+#: How long each queue's tasks wait, as Flower has measured it (`monitor.queues.backlog`).
+WAITS: Final = _local(f"{COUNTS}:waits")
+#: Exists while a deployment or a restart replaces services on purpose.
+PLANNED: Final = _local(f"{COUNTS}:planned")
 #: Prefix of the days on which each queue was consumed (`core.store.revokes`).
 CONSUMED: Final = _local(f"{EXECUTIONS}consumed:")
 #: Says that a node has recently extended the revokes (`worker.long_revokes`).

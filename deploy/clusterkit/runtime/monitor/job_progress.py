@@ -6,6 +6,7 @@ results instead would load the store on every view, and would miss tasks that ig
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
 
@@ -109,7 +110,8 @@ def read(store: Redis, history: History, job: Job) -> Progress:
     counts |= {UNSENT: 0 if is_revoked else unsent, NEW: new, UNRECORDED: unlisted - new}
     counts["revoked"] += unsent if is_revoked else 0
     finished = min(sum(counts[name] for name, part in PARTS.items() if part.colour), job.total)
-    label, colour = _label(counts, finished)
+    is_stopped = is_revoked or (counts["revoked"] >= min(job.total, 2) > 0 and _is_last_revoked(history, job))
+    label, colour = _label(counts, finished, is_stopped=is_stopped)
     return {
         "name": job.name,
         "task": job.task,
@@ -141,8 +143,16 @@ def _is_just_sent(store: Redis, history: History, job: Job) -> bool:
     return recorded_until < named_jobs.last_sent(store, job) + _ANNOUNCEMENT
 
 
-def _label(counts: dict[str, int], finished: int) -> tuple[str, str]:
+def _is_last_revoked(history: History, job: Job) -> bool:
+    """Return whether the job's last item is revoked, as it is when the whole job was stopped."""
+    task = history.task(job_records.task_id(job.prefix, job.total - 1))
+    return bool(task and task.state in VIEWS["REVOKED"])
+
+
+def _label(counts: dict[str, int], finished: int, *, is_stopped: bool) -> tuple[str, str]:  # noqa: PLR0911
     is_waiting = counts["waiting"] or counts["received"] or counts["retrying"] or counts[NEW]
+    if is_stopped and not (counts["waiting"] or counts["retrying"]):
+        return "Revoking" if counts["running"] or is_waiting else "Revoked", "dim"
     if counts["running"] or (is_waiting and finished):
         return "Running", "blue"
     if is_waiting:
@@ -151,9 +161,9 @@ def _label(counts: dict[str, int], finished: int) -> tuple[str, str]:
         return "Not all sent", "yellow"
     if counts["unknown"] or counts[UNRECORDED]:
         return "Unknown", "dim"
-    if counts["revoked"]:
-        return "Revoked", "dim"
-    return ("Has failures", "red") if counts["failed"] or counts["dropped"] else ("Finished", "green")
+    if counts["failed"] or counts["dropped"]:
+        return "Has failures", "red"
+    return ("Partly revoked", "yellow") if counts["revoked"] else ("Finished", "green")
 
 
 def _estimate(history: History, job: Job, remaining: int) -> float | None:
@@ -170,17 +180,25 @@ def _estimate(history: History, job: Job, remaining: int) -> float | None:
     first, last = min(span.first for span in ran), max(span.last for span in ran)
     if now - last > max(_PERIODS[0], _STALLED * (last - first) / (count - 1)):
         return None
-    now = max(now, last)
-    ends = now + remaining * (now - first) / (count - 1)
+    # From and to a task's end, because slow tasks end in waves, and the time since the last one says nothing.
+    ends = last + remaining * (last - _start_of_run(history, job, first)) / count
     return ends if ends > time.time() else None
 
 
+def _start_of_run(history: History, job: Job, end: float) -> float:
+    """Return when the job's task that ended at ``end`` began, or else the last end while it ran."""
+    tasks = history.search(Filter(prefix=job.prefix, since=end, until=math.nextafter(end, math.inf)))
+    start = min((task.attempts[-1].started or end for task in tasks if task.attempts), default=end)
+    spans = history.spans(Filter(prefix=job.prefix, since=start, until=end))
+    return max((spans[state].last for state in _RAN if state in spans), default=start)
+
+
 def share(job: Progress) -> str:
-    """Return words such as `400 of 1,000 (40 %)`. Only a finished job has 100 %."""
+    """Return words such as `400 of 1,000 (40 %)`. Only a job that has run to its end has 100 %."""
     if not job["total"]:
         return "no items"
-    percent = 100 * job["finished"] // job["total"]
-    return f"{job['finished']:,} of {job['total']:,} ({percent} %)"
+    done = job["finished"] - (job["counts"]["revoked"] if job["label"] in {"Revoking", "Revoked"} else 0)
+    return f"{done:,} of {job['total']:,} ({100 * done // job['total']} %)"
 
 
 def sentence(job: Progress) -> str:

@@ -27,7 +27,7 @@ from clusterkit.runtime.monitor.catalogue.observations import Brokers, Paused, Q
 from clusterkit.runtime.monitor.catalogue.queues import queue_stalled
 from clusterkit.runtime.monitor.catalogue.service_checks import replicas_missing
 from clusterkit.runtime.monitor.catalogue.workers import consumption
-from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues import backlog, health
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
@@ -151,6 +151,12 @@ METRICS: Final[dict[str, Metric]] = {
     ),
     "clusterkit_queue_messages_acknowledged_total": Metric(
         "counter", ("queue",), "Number of messages that workers acknowledged, as counted by the broker."
+    ),
+    "clusterkit_queue_wait_seconds": Metric(
+        "gauge",
+        ("queue",),
+        "Age of a queue's oldest due task that has not started. Absent while [that](pages.md#queues) is"
+        " unknown.",
     ),
     "clusterkit_queue_consumers": Metric("gauge", ("queue",), "Number of consumers of a queue."),
     "clusterkit_queue_paused": Metric("gauge", ("queue",), "1 if an operator has paused a queue."),
@@ -361,6 +367,9 @@ class Metrics:
         paused = paused_queues.read(self._store, names)
         facts = Facts(Queues(dict(queues)), Reports.of(reports), Paused(tuple(paused)))
         stalled = {stall.subject for stall in queue_stalled.find(facts)}
+        for name, wait in backlog.read(self._store).by_queue.items():
+            if wait.seconds is not None:
+                yield "clusterkit_queue_wait_seconds", (name,), (wait.seconds,)
         for name in names:
             yield "clusterkit_queue_paused", (name,), (int(name in paused),)
             if name in queues:

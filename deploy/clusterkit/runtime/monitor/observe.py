@@ -32,7 +32,7 @@ from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.tasks import MissedRuns, OverdueChords, Schedule
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages, OverdueDelays, RetainedLogs
 from clusterkit.runtime.monitor.catalogue.workers import Hangs
-from clusterkit.runtime.monitor.queues import health, statistics
+from clusterkit.runtime.monitor.queues import backlog, health, statistics
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.quorum_members import members_down
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
@@ -64,6 +64,7 @@ class Broker(Protocol):
 def of_store(store: redis.Redis) -> Iterator[object]:
     """Yield the facts in the result ``store`` that every consumer reads. Its errors propagate."""
     yield Hangs(hangs.read(store))
+    yield backlog.read(store)
     yield missed_runs(store)
     yield overdue_chords(store)
     yield overdue_delays(store)

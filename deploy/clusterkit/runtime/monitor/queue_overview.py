@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.monitor import observe
-from clusterkit.runtime.monitor.durations import duration
 from clusterkit.runtime.monitor.queues import backlog, health, statistics
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 #: A queue's numbers, and their headings.
 NUMBERS: Final = {
     "ready": "waiting", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
-    "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
+    "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait",
 }  # fmt: skip
 #: The headings on a terminal. With "waiting" for RabbitMQ's word, they would not fit in 80 columns.
 SHORT_HEADINGS: Final = tuple((NUMBERS | {"ready": "ready"}).values())
@@ -38,6 +37,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     """
     queues = statistics.with_samples(statistics.read(get, vhost), get, vhost)
     by_node, paused = node_reports.read(store), paused_queues.read(store, names)
+    waits = backlog.read(store)
     current = [by_node[node] for node in by_node.keys() - overdue(store, by_node)]
     problems = [(problem.subject, problem.what) for problem in observe.queue_problems(store, names, queues)]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
@@ -45,7 +45,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
         "queues": [
             {"name": name, "paused": asdict(paused[name]) if name in paused else None}
             | {"problem": short.get(name, "")}
-            | _numbers(queues.get(name), current, paused)
+            | _numbers(queues.get(name), waits.of(name), current, paused)
             for name in names
         ],
         "problems": [what for _, what in problems],
@@ -62,16 +62,13 @@ def overdue(store: redis.Redis, nodes: Collection[str]) -> set[str]:
     return {node for node, milliseconds in left if counters.KEPT - milliseconds / 1000 > _OVERDUE}
 
 
-def _numbers(queue: Queue | None, reports: list[counters.Report], paused: Collection[str]) -> dict[str, Any]:
+def _numbers(
+    queue: Queue | None, wait: backlog.Wait, reports: list[counters.Report], paused: Collection[str]
+) -> dict[str, Any]:
     if not queue or not queue.counted:
-        return dict.fromkeys(NUMBERS) | {"trend": None, "is_late": False, "occupants": {}}
-    name, ready, samples = queue.name, queue.ready, queue.samples
-    out, growth = samples.mean_out_rate, samples.growth
-    is_served = queue.consumers and name not in paused
-    late = backlog.lateness(queue, reports) if is_served and ready else None
-    is_shrinking = is_served and growth < 0 and samples.trend != "growing"
-    # The minute's average includes the idle time before a backlog, and the tasks before a stall.
-    rate = 0 if late and late.stuck else samples.out_rate() or out
+        return dict.fromkeys(NUMBERS) | {"is_late": False, "reason": "", "occupants": {}}
+    name, ready = queue.name, queue.ready
+    out, growth = queue.samples.mean_out_rate, queue.samples.growth
     # The fast path does not track its tasks one by one, but a node with one queue runs nothing else.
     running = sum(
         report.busy if report.queues == (name,) else report.running.get(name, 0) for report in reports
@@ -84,31 +81,22 @@ def _numbers(queue: Queue | None, reports: list[counters.Report], paused: Collec
         "consumers": queue.consumers,
         "in_rate": max(out + growth, 0),  # RabbitMQ's publish rate omits delayed tasks
         "out_rate": out,
-        "wait": wait(ready, rate) if is_served else None,
-        "empty_in": (ready / -growth if is_shrinking else None) if ready else 0,
-        "trend": samples.trend if ready else "steady",
-        "is_late": late is not None,
+        "wait": wait.seconds,
+        "is_late": wait.is_late,
+        "reason": backlog.reason(queue, wait, reports, paused) if wait.is_late else "",
         "occupants": backlog.occupants(name, reports) if queue.unacknowledged else {},
     }
 
 
-def wait(ready: int, out_rate: float) -> float | None:
-    """Return the seconds until the last of a queue's ``ready`` tasks starts, or None if no task leaves it.
-
-    ``out_rate`` is the number of tasks per second that leave this queue (Little's law).
-    """
-    return ready / (out_rate or 1) if out_rate or not ready else None
-
-
 def cell(queue: dict[str, Any], key: str) -> str:
     """Format one of the `NUMBERS` of a ``queue`` that `read` has returned."""
-    return "growing" if key == "empty_in" and queue["trend"] == "growing" else shown(key, queue[key])
+    return shown(key, queue[key])
 
 
 def shown(key: str, value: float | None) -> str:
     """Format the ``value`` of one of a queue's `NUMBERS`."""
     if value is None:
         return "unknown"
-    if key in {"wait", "empty_in"}:
-        return duration(round(value))
+    if key == "wait":
+        return backlog.shown(value)
     return f"{value:,.1f}" if key.endswith("_rate") else f"{value:,}"

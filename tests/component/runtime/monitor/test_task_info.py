@@ -32,6 +32,7 @@ from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.history import results, review
 from clusterkit.runtime.monitor.history.queries import Filter, History
 from clusterkit.runtime.monitor.history.tasks import VIEWS
+from clusterkit.runtime.monitor.history.waiting import Room
 from clusterkit.runtime.monitor.history.writer import Event, Writer
 from tests.support.harness import WAIT_TIMEOUT
 from tests.support.inputs import task_events
@@ -52,9 +53,13 @@ class Monitor:
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
     counts: list[dict[str, int]] = field(default_factory=list)
     """The broker's answer at each of the next looks."""
+    rooms: dict[str, Room] = field(default_factory=dict)
 
     def backlog(self) -> dict[str, int]:
         return self.counts.pop(0) if self.counts else {}
+
+    def room(self) -> dict[str, Room]:
+        return self.rooms
 
     def record(self, *events: Event, gap: float = 0) -> None:
         own = [each | {"uuid": each["uuid"] or self.id} for each in events]
@@ -175,6 +180,32 @@ def test_a_task_is_in_the_one_view_that_its_badge_names(
     if (state := then.rpartition(" ")[2]).isupper():
         monitor.store_result(OSError() if state == "FAILURE" else 3, state, **{SENT: NOW - 200})
     assert monitor.reviewed() == (view, label)
+
+
+def wait_since(monitor: Monitor, at: float, **fields: Any) -> None:
+    """Record a task that was sent at the time ``at``, while the recorder was up to date."""
+    with closing((writer := Writer(monitor.path)).database) as database, database:
+        database.execute("UPDATE progress SET until = ?", (at,))
+        writer.record([task_events.event("sent", monitor.id, at, name="add", queue="default", **fields)])
+
+
+@pytest.mark.parametrize(("in_delay_queue", "view"), [(1, "WAITING"), (0, "UNKNOWN")])
+def test_a_task_in_a_stalled_delay_queue_is_not_taken_for_purged(
+    monitor: Monitor, in_delay_queue: int, view: str
+) -> None:
+    wait_since(monitor, NOW - 200, eta=NOW - 190)
+    monitor.counts, monitor.rooms = [{"default": 0}] * 2, {"default": Room(0, 0, {8: in_delay_queue})}
+    assert monitor.reviewed()[0] == view
+
+
+def test_a_result_ends_the_wait_of_a_task_whose_events_were_lost(monitor: Monitor) -> None:
+    wait_since(monitor, NOW - 200)
+    monitor.rooms = {"default": Room(500, 0, {})}
+    assert monitor.reviewed()[0] == "WAITING"
+    assert History(monitor.path).waiting("default", NOW, 9)[1] == 1
+    monitor.store_result(3, "SUCCESS", **{SENT: NOW - 200})
+    assert monitor.reviewed()[0] == "SUCCESS"
+    assert History(monitor.path).waiting("default", NOW, 9) == ([], 0)
 
 
 @pytest.mark.parametrize(

@@ -134,6 +134,41 @@ def test_the_end_follows_from_the_recent_rate(
     assert (ends and ends - now) == (left and pytest.approx(left, rel=0.3))
 
 
+@pytest.mark.parametrize("waves", range(1, 10))
+@pytest.mark.parametrize("ago", [0, 11])
+def test_slow_tasks_that_end_in_waves_have_a_steady_estimate(
+    store: Any, job: Job, tmp_path: Path, waves: int, ago: int
+) -> None:
+    """The job has 40 items of 12 s, on 4 slots."""
+    job, began = replace(job, total=40), time.time() - 12 * waves - ago
+    events = waiting(job, range(4 * waves, 40))
+    for index in range(4 * waves):
+        name, start = task_id(job.prefix, index), began + 12 * (index // 4) + index % 4 / 100
+        events += [event("started", name, start), event("succeeded", name, start + 12)]
+    ends = job_progress.read(store, record(tmp_path / "history", events), job)["ends"]
+    assert ends in (pytest.approx(began + 120, abs=2), None if began + 120 < time.time() + 1 else 0)
+
+
+@pytest.mark.parametrize(
+    ("revoked", "error", "running", "expected"),
+    [
+        (range(5, 6), "Boom()", 0, ("Has failures", "10 of 10 (100 %)")),
+        (range(5, 6), "", 0, ("Partly revoked", "10 of 10 (100 %)")),
+        (range(4, 10), "Boom()", 0, ("Revoked", "4 of 10 (40 %)")),
+        (range(4, 10), "", 1, ("Revoking", "3 of 10 (30 %)")),
+    ],
+)
+def test_only_a_job_that_was_stopped_is_revoked(  # noqa: PLR0913, PLR0917
+    store: Any, job: Job, tmp_path: Path, revoked: range, error: str, running: int, expected: tuple[str, str]
+) -> None:
+    events = [event("revoked", task_id(job.prefix, index)) for index in revoked]
+    events += [event("started", task_id(job.prefix, index)) for index in range(running)]
+    events += [*ran(job, range(running, revoked.start), error=error), *ran(job, range(revoked.stop, 10))]
+    progress = job_progress.read(store, record(tmp_path / "history", events), replace(job, total=10))
+    assert (progress["label"], job_progress.share(progress)) == expected
+    assert progress["ends"] is None
+
+
 def test_a_history_of_the_previous_release_gets_the_index(job: Job, tmp_path: Path) -> None:
     history = record(tmp_path / "history", ran(job, range(3)))
     with closing(Writer(history.path).database) as database:

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract.counters import Report
+from clusterkit.runtime.contract.store_keys import WAITS
 from clusterkit.runtime.contract.x_death import REASONS
 from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.core.task_counters import Counters
@@ -46,8 +47,12 @@ def samples(
     """Return the scraped samples, by metric name and label values."""
     monkeypatch.setattr(node_reports, "read", lambda _: reports)
     nodes = {f"{name}@h1": queues for name, queues in expected.items()}
+    stored = {
+        counts.EXPECTED: {"nodes": nodes, "external": external or {}, "servers": STORES},
+        WAITS: {"io": {"seconds": 12.5}, "cpu": {"seconds": None}},
+    }
     store: Any = SimpleNamespace(
-        get=lambda _: json.dumps({"nodes": nodes, "external": external or {}, "servers": STORES}),
+        get=lambda key: json.dumps(stored.get(key, {})),
         exists=lambda _: 1,
         zrange=lambda *_, **__: [],
         mget=lambda keys: [b"2" if key.endswith("expired") else None for key in keys],
@@ -120,6 +125,12 @@ def test_reports_the_blocked_time_only_of_a_node_with_an_event_loop(monkeypatch:
     found = samples(monkeypatch, {"io@h1": with_loop, "cpu@h1": report(0, "cpu")})
     blocked = {labels[0]: value for (name, labels), value in found.items() if "loop_blocked" in name}
     assert blocked == {"io@h1": 1.5}
+
+
+def test_an_unknown_wait_is_absent(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = samples(monkeypatch, {})
+    waits = {labels: value for (name, labels), value in found.items() if "queue_wait" in name}
+    assert waits == {("io",): 12.5}
 
 
 def test_buckets_add_up_to_the_count(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ commands = command_group("List, pause, resume, dump, load and remove queues.")
 
 @commands.command("list")
 def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Show each queue's tasks, rates and estimated wait.
+    """Show each queue's tasks and rates, and how long its oldest task has waited.
 
     Shows the numbers of Flower's Queues page. Rates are averages of the last minute.
 
@@ -49,6 +49,11 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     for note in (
         "rates are averages of the last minute",
         *overview["problems"],
+        *(
+            f"queue {queue['name']} is late: {queue['reason']}"
+            for queue in overview["queues"]
+            if queue["reason"]
+        ),
         *(Pause(**queue["paused"]) for queue in overview["queues"] if queue["paused"]),
     ):
         stdout.print(str(note), markup=False, highlight=False, soft_wrap=True)

@@ -12,6 +12,7 @@ lazy from collections.abc import Iterator
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.runtime.contract.counters import DEPLOYER, DEPLOYER_LEASE
+from clusterkit.runtime.contract.store_keys import PLANNED
 from clusterkit.runtime.errors import ClusterkitError
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -20,13 +21,16 @@ _INTERVAL: Final = 30
 _LEASE: Final = 180
 #: Seconds for which the command's end waits for a store that does not answer.
 _WAIT: Final = 15
+#: Seconds for which `PLANNED` outlasts the command, until the last service has reported.
+_SETTLING: Final = 15
 
 
 @contextlib.contextmanager
-def announced(cluster: Cluster) -> Iterator[None]:
+def announced(cluster: Cluster, *, is_deployment: bool = True) -> Iterator[None]:
     """Keep the record and its lease during the block. A missing or failing store delays nothing.
 
-    The record of an earlier command that was killed stays until a block succeeds.
+    The record of an earlier command that was killed stays until a block succeeds. Unless it
+    ``is_deployment``, only tell the monitors that services stop on purpose.
     """
     ended, succeeded = threading.Event(), threading.Event()
 
@@ -34,12 +38,16 @@ def announced(cluster: Cluster) -> Iterator[None]:
         is_own = False
         while True:
             with contextlib.suppress(ClusterkitError), session.store(cluster) as store:
-                store.set(DEPLOYER_LEASE, "", ex=_LEASE)
-                is_own |= bool(store.set(DEPLOYER, audit.person(), nx=True))
+                store.set(PLANNED, "", ex=_LEASE)
+                if is_deployment:
+                    store.set(DEPLOYER_LEASE, "", ex=_LEASE)
+                    is_own |= bool(store.set(DEPLOYER, audit.person(), nx=True))
             if ended.wait(_INTERVAL):
                 break
         with contextlib.suppress(ClusterkitError), session.store(cluster) as store:
-            store.delete(DEPLOYER_LEASE, *([DEPLOYER] if is_own or succeeded.is_set() else []))
+            store.expire(PLANNED, _SETTLING)
+            if is_deployment:
+                store.delete(DEPLOYER_LEASE, *([DEPLOYER] if is_own or succeeded.is_set() else []))
 
     thread = threading.Thread(target=keep, name="deployment lease", daemon=True)
     thread.start()

@@ -3,7 +3,7 @@
 lazy from rich.console import Console
 
 from clusterkit.ops.config import addresses
-from clusterkit.ops.operations.deploy import extra_vars
+from clusterkit.ops.operations.deploy import extra_vars, liveness
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
 lazy from clusterkit.ops.inventory.model import Cluster
@@ -17,7 +17,10 @@ def restart(
     ``gate_timeout`` is the number of seconds to wait until it is safe to stop a broker.
     """
     cluster = addresses.resolved(cluster)
-    with locked_progress(cluster, "restart", playbook.phases(cluster, "restart"), console) as progress:
+    with (
+        locked_progress(cluster, "restart", playbook.phases(cluster, "restart"), console) as progress,
+        liveness.announced(cluster, is_deployment=False),
+    ):
         variables = {**extra_vars.for_brokers(cluster), "cluster_services": services}
         if gate_timeout is not None:
             variables["broker_gate_timeout"] = gate_timeout

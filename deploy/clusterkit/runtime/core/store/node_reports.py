@@ -75,6 +75,12 @@ def write(store: redis.Redis, node: str, report: Report) -> list[str]:
         return [node.decode() for node in commands.execute()[-1]]
 
 
+def restarts(store: redis.Redis, node: str) -> int:
+    """Return `Report.restarts` for a process of the Celery node ``node`` that has not yet reported."""
+    previous = json.loads(store.get(PREFIX + node) or '{"final": true}')
+    return 0 if previous["final"] else int(previous.get("restarts", 0)) + 1
+
+
 def read(store: redis.Redis) -> dict[str, Report]:
     """Return the latest report of each node that reported in the last minute, by Celery node name."""
     index: Any = store.zrange(INDEX, 0, -1)

@@ -6,13 +6,13 @@ Paused queues are here too, because the status lists them in its table of queues
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.monitor.catalogue.model import Area, Facts, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Facts, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import Reports
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.remedies import Manual
+from clusterkit.runtime.remedies import Heals, Manual
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,7 +26,7 @@ class Heartbeats:
     """The signs of life of the worker processes, by Celery node name."""
 
     heard: dict[str, bool]
-    """Whether a node's heartbeats arrive. It is missing if none has arrived since Flower started."""
+    """Whether a node's heartbeats arrive. It is missing before the first, and after a shutdown."""
     overdue: frozenset[str] = frozenset()
     """The nodes that have missed a report to the result store."""
 
@@ -72,14 +72,27 @@ def queue_paused(facts: Facts) -> Iterator[Finding]:
     for pause in facts[Pauses].all:
         resume = facts.setup.run("queue resume", pause.queue)
         remedy = Manual(f"when that is over, resume it on the Queues page, or with `{resume}`")
-        yield Finding(f"queue {pause.queue} was paused by {pause.who}: {pause.reason}", remedy, pause.queue)
+        what = f"queue {pause.queue} was paused by {pause.who}: {pause.reason}"
+        yield Finding(what, remedy, pause.queue, seen=pause.since)
 
 
 @entry(Area.TASKS, Manual, severity=Severity.REMARK, no_alert="Prometheus judges the rate of failures.")
 def task_failing(facts: Facts) -> Iterator[Finding]:
-    """A task is in a burst of failures, and has failed in the last 30 s."""
+    """A task is in a burst of failures, and still fails as often."""
     for task, (failures, seconds) in facts[Bursts].by_task.items():
         what = f"task {task} is failing: {failures:,} failures in the last {duration(seconds)}"
         yield Finding(
             what, Manual("read the errors, and retry after the fix", "docs/howto/failed-tasks.md"), task
         )
+
+
+PLANNED_CHANGE: Final = add(
+    Entry(
+        "planned-change",
+        Area.DEPLOYMENT,
+        "A deployment or a restart has interrupted a service for less than a minute. Only Flower shows this.",
+        None,
+        Severity.REMARK,
+        (Heals,),
+    )
+)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.counters import Histogram
 from clusterkit.runtime.monitor.catalogue.model import Area, Finding, Severity, entry
-from clusterkit.runtime.monitor.catalogue.observations import Queues, Reports
+from clusterkit.runtime.monitor.catalogue.observations import Reports
 from clusterkit.runtime.monitor.queues import backlog
 from clusterkit.runtime.remedies import Manual
 
@@ -29,7 +29,7 @@ class Flush:
     seconds: float
 
 
-@entry(Area.STORE, Manual, severity=Severity.REMARK, explains=("queue-falling-behind", "queue-catching-up"))
+@entry(Area.STORE, Manual, severity=Severity.REMARK, explains=("queue-falling-behind",))
 def store_flushes_limit(facts: Facts) -> Iterator[Finding]:
     """A queue of short tasks is late, because its slots wait for the result store's disk."""
     flush = facts[Flush].seconds
@@ -37,14 +37,14 @@ def store_flushes_limit(facts: Facts) -> Iterator[Finding]:
         "add processes, which share a flush, put more work into each task, or give the store a faster disk",
         "docs/howto/sizing.md",
     )
-    for name, queue in facts[Queues].by_name.items():
+    for name, wait in facts[backlog.Waits].by_queue.items():
         nodes = [report for report in facts[Reports].by_node.values() if name in report.queues]
         runs = Histogram()
         for node in nodes:
             for task in node.occupants.get(name, {}).keys() & node.tasks.keys():
                 runs.merge(node.tasks[task].ran)
         mean = runs.sum / sum(runs.buckets) if any(runs.buckets) else None
-        is_late = backlog.lateness(queue, nodes)
+        is_late = wait.is_late and not wait.held_by
         if flush >= _SLOW and is_late and mean is not None and mean < _FLUSHES_PER_RUN * flush:
             what = (
                 f"the result store's disk limits queue {name}: a flush takes {flush * 1_000:.0f} ms, and its"

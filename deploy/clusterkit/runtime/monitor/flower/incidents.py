@@ -7,17 +7,21 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import threading
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract import formats
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.monitor.catalogue import Finding, Severity, activity
+from clusterkit.runtime.remedies import Heals
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-    from clusterkit.runtime.monitor.catalogue import Finding
+    from clusterkit.runtime.contract.counters import Report
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +32,10 @@ _KEPT: Final = 500
 _SAME: Final = 60
 #: Seconds between writes of the file while incidents only go on.
 _SAVE_INTERVAL: Final = 60
+#: Seconds for which a deployment or a restart excuses a problem that begins meanwhile.
+_EXCUSED: Final = 60
+#: The `Incident.id` of a node that has died, and was restarted before any finding could show it.
+CRASH: Final = "node-restarted"
 
 
 @dataclass
@@ -40,6 +48,38 @@ class Incident:
     what: str
     since: float
     until: float
+
+
+class Excuses:
+    """Tells the interruptions that a deployment or a restart causes from problems."""
+
+    def __init__(self) -> None:
+        #: Whether such a command runs. It keeps its value while the result store does not answer.
+        self.is_planned = False
+        self._began: dict[tuple[str, str], float] = {}
+
+    def apply(self, findings: list[Finding], now: float) -> list[Finding]:
+        """Return ``findings``, with one remark in place of those that are excused at the time ``now``."""
+        began = now if self.is_planned else -math.inf
+        self._began = {key: self._began.get(key, began) for key in map(_key, findings)}
+        excused = [
+            finding
+            for finding in findings
+            if (finding.severity is Severity.PROBLEM or finding.entry is activity.node_without_heartbeat)
+            and self.is_planned
+            and now - self._began[_key(finding)] < _EXCUSED
+        ]
+        if not excused:
+            return findings
+        what = f"a deployment or a restart is running, and for now {excused[0].what}"
+        remark = Finding(what, Heals("wait for it to finish"), "deployment", entry=activity.PLANNED_CHANGE)
+        return [*(finding for finding in findings if finding not in excused), remark]
+
+
+def _key(finding: Finding) -> tuple[str, str]:
+    """Return the `id` and the `subject` of the finding's incident. Each pause is one of its own."""
+    is_pause = finding.entry is activity.queue_paused
+    return finding.id, f"{finding.subject} {finding.seen}" if is_pause else finding.subject
 
 
 class Incidents:
@@ -67,16 +107,34 @@ class Incidents:
         """Record that exactly ``findings`` hold at the Unix time ``now``."""
         with self._lock:
             latest = {(incident.id, incident.subject): incident for incident in self._incidents}
-            current = {(finding.id, finding.subject): finding for finding in findings}
+            current = {_key(finding): finding for finding in findings}
             for key, finding in current.items():
                 if key in self._open or (key in latest and now - latest[key].until <= _SAME):
                     latest[key].until = now
-                else:
-                    self._incidents.append(Incident(*key, finding.severity, finding.what, now, now))
+                    continue
+                # A cause continues the incident of its first symptom, as when a silent node turns out dead.
+                symptoms = {(name, finding.subject) for name in finding.entry.explains}
+                earlier = [latest[each] for each in symptoms & self._open - current.keys()]
+                self._open -= symptoms - current.keys()
+                self._incidents = [incident for incident in self._incidents if incident not in earlier]
+                since = min((incident.since for incident in earlier), default=now)
+                self._incidents.append(Incident(*key, finding.severity, finding.what, since, now))
             has_changed, self._open = self._open != set(current), set(current)
             if has_changed or (current and now - self._saved >= _SAVE_INTERVAL):
                 self._forget_oldest()
                 self._save(now)
+
+    def note_crashes(self, reports: Mapping[str, Report], now: float) -> None:
+        """Record each node whose process has replaced one that died, once."""
+        with self._lock:
+            known = {(each.subject, each.since) for each in self._incidents if each.id == CRASH}
+            for node, report in reports.items():
+                if report.restarts and (node, report.started) not in known:
+                    what = f"worker node {logical(node)} died, and was restarted"
+                    self._incidents.append(
+                        Incident(CRASH, node, Severity.REMARK, what, report.started, report.started)
+                    )
+                    self._save(now)
 
     def since(self, moment: float) -> list[tuple[Incident, bool]]:
         """Return each incident that lasted beyond the Unix time ``moment``, and whether it goes on."""

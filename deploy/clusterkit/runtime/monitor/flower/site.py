@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime.contract.store_keys import COMMITS
+from clusterkit.runtime.contract.store_keys import COMMITS, PLANNED
 from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
@@ -31,6 +31,7 @@ from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
+from clusterkit.runtime.monitor.wait_meter import WaitMeter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,6 +64,9 @@ class Site:
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
         self.journal = journal.Journal(self.admin_store, Path(journal.FILE))
         self.incidents = incidents.Incidents(Path(incidents.FILE))
+        self._excuses = incidents.Excuses()
+        self._meter = WaitMeter(self.admin_store, self.broker, HISTORY, self.file.queues)
+        self.room = self._meter.room
         #: Flower's view of the events. Only a request can reach it, so a page sets it.
         self.events: State | None = None
         self.recorder: Recorder | None = None
@@ -92,12 +96,17 @@ class Site:
     def watch(self) -> None:
         """Diagnose the cluster in the background, so that an incident is recorded while nobody looks."""
         threading.Thread(target=self._keep_watching, name="watch", daemon=True).start()
+        if self.recorder:
+            measure = partial(self._meter.run, self.recorder.recorded_until)
+            threading.Thread(target=measure, name="waits", daemon=True).start()
 
     def _keep_watching(self) -> None:
         while True:
             time.sleep(WATCH_INTERVAL)
             try:
                 self.incidents.note(self.cached(self.findings), time.time())
+                with contextlib.suppress(RedisError):  # that is a finding
+                    self.incidents.note_crashes(self.cached(self.reports), time.time())
             except Exception:  # the next attempt may succeed
                 logger.exception("cannot diagnose the cluster")
 
@@ -109,18 +118,20 @@ class Site:
         if "results" not in Facts(*facts)[Unreachable].errors:  # or this would wait for a second timeout
             with contextlib.suppress(RedisError):
                 facts.append(Pauses(tuple(paused_queues.read(self.store, self.file.queues).values())))
+                self._excuses.is_planned = bool(self.store.exists(PLANNED))
         if self.recorder:
             facts.append(ShortHistories({"": self.recorder.period.remark}))
             if problem := self.recorder.problem():
                 facts.append(FailedChecks((FailedCheck("", "flower", "history", problem),)))
         if port := os.environ.get(receivers.PORT_VARIABLE):
             facts.append(receivers.observe(port, _TIMEOUT))
-        return diagnose(Facts(*facts))
+        return self._excuses.apply(diagnose(Facts(*facts)), time.monotonic())
 
     def heartbeats(self) -> Heartbeats:
         """Return the signs of life of the worker processes."""
         workers = dict(self.events.workers.items()) if self.events else {}
-        heard = {name: worker.alive for name, worker in workers.items()}
+        # Celery clears the heartbeats of a worker that has announced its shutdown.
+        heard = {name: worker.alive for name, worker in workers.items() if worker.heartbeats}
         with contextlib.suppress(RedisError):  # the banner reports it
             return Heartbeats(heard, frozenset(queue_overview.overdue(self.store, self.cached(self.reports))))
         return Heartbeats(heard)

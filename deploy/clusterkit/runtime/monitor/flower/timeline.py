@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypedDict
 from clusterkit.runtime.contract.actions import Outcome
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Severity, activity, load, queues, workers
 from clusterkit.runtime.monitor.catalogue.model import Area
+from clusterkit.runtime.monitor.flower.incidents import CRASH
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -21,8 +22,9 @@ _REMARKS: Final = {
     load.queue_falling_behind.id: "Backlog",
     queues.queue_may_have_stalled.id: "Backlog",
     workers.node_was_killed.id: "Outage",
+    CRASH: "Crash",
 }
-_COLOURS: Final = {"Pause": "yellow", "Backlog": "yellow", "Outage": "red", "Problem": "red"}
+_COLOURS: Final = {"Pause": "yellow", "Backlog": "yellow", "Outage": "red", "Crash": "red", "Problem": "red"}
 
 
 class Row(TypedDict):

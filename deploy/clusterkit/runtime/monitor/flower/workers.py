@@ -147,6 +147,7 @@ def _details(report: Report | None) -> dict[str, Any]:
         "pool": report.pool,
         "release": report.release,
         "started": report.started,
+        "restarts": report.restarts,
         "host": report.host,
         "queues": ", ".join(report.queues),
         "running": f"{report.busy:,} of {report.slots:,}",

@@ -114,7 +114,8 @@ class Pruner:
         from_row = schema.Rows(self._database).from_row
         tasks = {row[0]: from_row(row) for row in rows}
         with self._database as database:
-            database.executemany("DELETE FROM tasks WHERE number = ?", [(number,) for number in tasks])
+            for table in ("tasks", "waiting"):
+                database.executemany(f"DELETE FROM {table} WHERE number = ?", zip(tasks))
             database.executemany("DELETE FROM acts WHERE task = ?", [(row[3],) for row in rows])
             newest = max(task.updated for task in tasks.values())
             database.execute("UPDATE progress SET pruned = max(pruned, ?)", (newest,))

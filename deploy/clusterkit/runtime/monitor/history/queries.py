@@ -18,7 +18,7 @@ from clusterkit.runtime.contract.attempts import State, text
 from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor import causes
-from clusterkit.runtime.monitor.history import histogram, schema, selection, text_search
+from clusterkit.runtime.monitor.history import histogram, schema, selection, text_search, waiting
 from clusterkit.runtime.monitor.history.selection import FAILURE, IS_DROPPED, IS_KEPT, IS_SKIPPED
 from clusterkit.runtime.monitor.history.tasks import VIEWS
 
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from clusterkit.runtime.monitor.history.tasks import Task
+    from clusterkit.runtime.monitor.history.waiting import Oldest
 
 #: Seconds by which the recorder may be behind before that counts as a gap.
 MAX_LAG: Final = 30
@@ -325,6 +326,11 @@ class History:
             rows = database.execute(query, {**values, "queues": json.dumps(list(queues or ()))}).fetchall()
             node_of = schema.Rows(database).text
             return [Stale(schema.unpack_id(task_id), node_of(node or ""), at) for task_id, node, at in rows]
+
+    def waiting(self, queue: str, at: float, limit: int, after: float = 0) -> tuple[list[Oldest], int]:
+        """Return `waiting.oldest`, and `waiting.count` up to ``limit``."""
+        with self._connect() as database:
+            return waiting.oldest(database, queue, at, 1, after), waiting.count(database, queue, at, limit)
 
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""

@@ -93,11 +93,13 @@ class Recorder(threading.Thread):
         self._silent_queues = silent_queues
         self._error = ""
         self._is_short_of_disk = False
-        self._until = time.time()
+        self._created = time.time()
+        #: The time until which all events are recorded, or 0 until that is known.
+        self._until = 0.0
 
     def problem(self) -> str:
         """Return what is wrong, or ""."""
-        lag = time.time() - self._until
+        lag = time.time() - (self._until or self._created)
         if self._error:
             return f"the task history is not being recorded: {self._error}"
         if lag > _FAR_BEHIND:
@@ -105,6 +107,10 @@ class Recorder(threading.Thread):
         if self._is_short_of_disk:
             return f"the task history drops tasks early, because the disk of {self._path} is nearly full"
         return ""
+
+    def recorded_until(self, queue: str) -> float:
+        """Return the Unix time until which the history has the events of ``queue``; 0 if it gets none."""
+        return 0 if queue in self._silent_queues else self._until
 
     def run(self) -> None:
         """Record until `stopping` is set."""
@@ -121,7 +127,7 @@ class Recorder(threading.Thread):
                     self._error = reason = f"cannot write {self._path} ({error}); check the free disk space"
                 elif isinstance(error, NewerFormatError):
                     self._error = reason = f"{error}; {error.next_step}"
-                elif time.time() - self._until > MAX_LAG:  # not while a broker restarts
+                elif time.time() - (self._until or self._created) > MAX_LAG:  # not while a broker restarts
                     self._error = reason
                 if reason != logged or not self._error:
                     logger.warning("cannot record the task history; retrying: %s", reason)

@@ -7,14 +7,14 @@ monitor was down. Whatever it concludes, the task's next event replaces.
 from __future__ import annotations
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final, Protocol
 
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.core.store import node_reports, revokes
-from clusterkit.runtime.monitor.history import results
+from clusterkit.runtime.monitor.history import results, waiting
 from clusterkit.runtime.monitor.history.queries import MAX_LAG, Filter
 from clusterkit.runtime.monitor.history.tasks import HELD, IN_BROKER, UNFINISHED, Doubt
 
@@ -33,6 +33,8 @@ DELAYED: Final = "*"
 _QUEUES_INTERVAL: Final = 15
 #: Tasks per transaction, and the most that one review takes from a backlog. The recorder waits meanwhile.
 _STEP, _MOST = 500, 5_000
+#: The oldest waiting tasks of each queue that a review looks up.
+_OLDEST: Final = 20
 #: The failed tasks that are looked up after a gap, one step in each review.
 _MOST_FAILURES: Final = 100_000
 
@@ -44,6 +46,9 @@ class Cluster(Protocol):
 
     def backlog(self) -> dict[str, int]:
         """Return the known numbers of ready messages by task queue, their sum as "", and the `DELAYED`."""
+
+    def room(self) -> dict[str, waiting.Room]:
+        """Return the room of each task queue whose counts are known."""
 
 
 class Review:
@@ -83,8 +88,9 @@ class Review:
         if until < time.time() - MAX_LAG:  # the events that explain the cluster's state are yet to come
             return
         self._of_nodes(until - counters.INTERVAL)
+        overdue = self._of_waiting(until)
         if backlog is not None:
-            self._of_empty_queues(backlog, until - MAX_LAG)
+            self._of_empty_queues(backlog | overdue, until - MAX_LAG)
             self._of_filled_queues(backlog, until - MAX_LAG)
 
     def _of_store(self, since: float) -> None:
@@ -141,13 +147,28 @@ class Review:
         self._revise(ids, judge)
         self._reporting = set(reports)
 
+    def _of_waiting(self, until: float) -> dict[str, int]:
+        """End the wait of each task for which the broker has no message, or that has a result after all.
+
+        Return how many of each queue's oldest tasks are overdue in the delay queues, if any are.
+        """
+        database, ids, overdue = self._writer.database, list[str](), Counter[str]()
+        for queue, room in self._cluster.room().items():
+            with database:
+                waiting.forget(database, queue, room, until - waiting.COUNTED)
+            oldest = waiting.oldest(database, queue, until - MAX_LAG, _OLDEST)
+            overdue.update(queue for each in oldest if each.delay and each.arrives < until - MAX_LAG)
+            ids += (each.task.id for each in oldest)
+        self._revise(ids, lambda _: None)
+        return overdue
+
     def _of_empty_queues(self, backlog: dict[str, int], before: float) -> None:
         """Doubt the tasks that should be waiting in an empty queue. A purge sends no event."""
         previous, self._empty = self._empty, {queue for queue, ready in backlog.items() if not ready}
         empty = (previous & self._empty) - {""}  # a single count may be from a queue that is recovering
         # No message has the id of a replaced task until the last step of its replacement is sent.
-        waiting = self._history.stale(IN_BROKER - {State.REPLACED}, before=before, queues=empty, limit=_MOST)
-        ids = [task.id for task in waiting]
+        missing = self._history.stale(IN_BROKER - {State.REPLACED}, before=before, queues=empty, limit=_MOST)
+        ids = [task.id for task in missing]
         for view in ("DELAYED", "RETRY") if DELAYED in empty else ():
             delayed = self._history.search(Filter(state=view, until=before), _MOST)
             ids += [task.id for task in delayed if task.is_delayed]

@@ -24,8 +24,8 @@ _TOLERATED: Final = 0.1
 _MIN_EXCESS: Final = 4
 #: Seconds without such failures that end a burst.
 _CALM: Final = 15 * MINUTE
-#: Seconds after its latest failure for which a burst counts as going on.
-_CURRENT: Final = 30
+#: A burst goes on after its latest failure for these seconds, or for this many of its mean intervals.
+_CURRENT, _INTERVALS = 30, 2
 
 
 class Charts(TypedDict):
@@ -149,8 +149,12 @@ def read(history: History, period: str, now: float, name: str = "", queue: str =
 
 def current_bursts(history: History, now: float) -> list[Burst]:
     """Return the bursts that are going on, in any queue. Raise `HistoryError` as `read` does."""
-    since = int(now - _CURRENT)
-    failing = _ranked(history.by_name(since, now), lambda totals: totals.failed)
+    since = int(now - _CALM)
+    failing = {
+        name: None
+        for start in (now - _CURRENT, since)
+        for name in _ranked(history.by_name(start, now), lambda totals: totals.failed)
+    }
     bursts = (burst for name in failing for burst in _bursts_of(history, name, "", since, now))
     return [burst for burst in bursts if burst["is_current"]]
 
@@ -211,7 +215,8 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
         yield {
             "kind": "burst",
             "time": began,
-            "is_current": last > now - _CURRENT,
+            "is_current": now - last
+            < min(max(_INTERVALS * (last - began) / (burst.failed - 1), _CURRENT), _CALM),
             "last": last,
             "until": until,
             "name": name,

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.history import events as parsing
-from clusterkit.runtime.monitor.history import histogram, schema
+from clusterkit.runtime.monitor.history import histogram, schema, waiting
 from clusterkit.runtime.monitor.history.events import Acted, Delivery, NodeEvent, Sent
-from clusterkit.runtime.monitor.history.tasks import Task
+from clusterkit.runtime.monitor.history.tasks import UNFINISHED, Task
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -70,7 +70,7 @@ class Writer:
             self.database.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
-                f"BEGIN; {schema.TABLES} {schema.ACTS} {schema.BY_PREFIX} COMMIT;"
+                f"BEGIN; {schema.TABLES} {schema.ACTS} {schema.BY_PREFIX} {waiting.TABLE} COMMIT;"
             )
         except Exception:
             self.database.close()
@@ -101,6 +101,7 @@ class Writer:
                 task = batch.task(event.task_id)
                 if attempt := task.apply(event):
                     attempt.release = attempt.release or self._releases.get(attempt.node, "")
+                    batch.heard[task.id] |= attempt.state not in waiting.UNSTARTED
                     if not event.is_unsent:
                         batch.count(event.at, task, attempt)
             elif isinstance(event, Acted):
@@ -191,6 +192,8 @@ class _Batch:
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
         self._totals: dict[tuple[int, str, str], _Totals] = defaultdict(_Totals)
         self.tasks: dict[str, Task] = {}
+        #: The ids of the tasks with a new event -> whether an attempt has started or ended.
+        self.heard: dict[str, bool] = {}
         #: The row number, the task, and its texts in `schema.INDEXES` before this batch.
         self._changes: list[tuple[int, Task, tuple[str, str]]] = []
         for row in self._rows.find(ids, numbers):
@@ -198,7 +201,8 @@ class _Batch:
             self._add(row[0], task, (schema.words(task), schema.steps(task)))
 
     def task(self, task_id: str) -> Task:
-        """Return the task with this id, which may be new."""
+        """Return the task with this id, which may be new, to apply an event to it."""
+        self.heard.setdefault(task_id, False)
         if task_id not in self.tasks:
             self._last_number += 1
             self._add(self._last_number, Task(task_id), ("", ""))
@@ -242,6 +246,9 @@ class _Batch:
         self._database.executemany(
             schema.SAVE, [self._rows.to_row(number, task) for number, task, _ in tasks]
         )
+        # Most new tasks have already finished, and never had a row there.
+        listed = [(number, task) for number, task, texts in tasks if texts[0] or task.reported in UNFINISHED]
+        waiting.save(self._database, listed, self.heard)
         for position, (index, text_of) in enumerate(schema.INDEXES.items()):
             changes = ((number, texts[position], text_of(task)) for number, task, texts in tasks)
             schema.reindex(self._database, index, changes)

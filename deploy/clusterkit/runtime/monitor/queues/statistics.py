@@ -6,10 +6,11 @@ RabbitMQ's values, add a field to `Queue`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise, takewhile
-from typing import Any, Final, Literal, Self
+from itertools import pairwise
+from typing import Any, Final, Self
 from urllib.parse import quote
 
 #: Seconds between two samples, which is the interval of RabbitMQ's statistics.
@@ -19,13 +20,9 @@ _SAMPLES: Final = (
     f"lengths_age=60&lengths_incr={STEP}&msg_rates_age=60&msg_rates_incr={STEP}&columns=name,messages_details,"
     "messages_ready_details.samples,messages_unacknowledged_details.samples,message_stats.ack_details"
 )
-#: The fewest samples that show a backlog's trend and rate. With fewer, a stale sample would weigh too much.
-_TREND_SAMPLES: Final = 5
-#: The number of samples through which a sustained backlog has grown.
-_SUSTAINED_SAMPLES: Final = 10
+#: The periods for which RabbitMQ keeps samples by default, and the seconds between two of them.
+_RETENTION: Final = ((600, STEP), (3_600, 60), (28_800, 600), (86_400, 1_800))
 _USAGE: Final = ("mem_used", "mem_limit", "disk_free", "disk_free_limit")
-
-Trend = Literal["growing", "shrinking", "steady"]
 
 
 @dataclass(frozen=True)
@@ -33,7 +30,6 @@ class Samples:
     """A queue's last minute. Each series has a value for every `STEP`, oldest first, or is empty."""
 
     ready: tuple[int, ...] = ()
-    acknowledged: tuple[int, ...] = ()
     held: tuple[int, ...] = ()
     """The series of the same fields of `Queue`."""
     mean_out_rate: float = 0
@@ -49,49 +45,9 @@ class Samples:
         counts = zip(_series(lengths), ready, unacknowledged, strict=False)
         return cls(
             ready=ready,
-            acknowledged=_series(acks),
             held=tuple(total - waiting - delivered for total, waiting, delivered in counts),
             mean_out_rate=max(acks.get("avg_rate", 0), 0),
             growth=lengths.get("avg_rate", 0),
-        )
-
-    @property
-    def waiting(self) -> int:
-        """The number of ready messages in the latest sample."""
-        return self.ready[-1] if self.ready else 0
-
-    @property
-    def _since_empty(self) -> int:
-        """The number of samples since the queue was last empty."""
-        return len([*takewhile(bool, reversed(self.ready))])
-
-    @property
-    def trend(self) -> Trend:
-        """How the backlog has changed in the last 20 s. A tenth of the throughput is noise."""
-        change = self.waiting - self.ready[-_TREND_SAMPLES:][0] if self.waiting else 0
-        if abs(change) <= max(2, _increase(self.acknowledged[-_TREND_SAMPLES:]) / 10):
-            return "steady"
-        return "growing" if change > 0 else "shrinking"
-
-    @property
-    def is_sustained(self) -> bool:
-        """Whether the backlog has grown in every 15 s of the last 45."""
-        points = self.ready[-_SUSTAINED_SAMPLES::3]
-        return self._since_empty >= _SUSTAINED_SAMPLES and all(
-            before < after for before, after in pairwise(points)
-        )
-
-    def out_rate(self, slots: int = 0) -> float:
-        """Return the tasks per second that have left since the queue was last empty; 0 if that is unknown.
-
-        With ``slots``, count that many more, because each slot's task may be about to finish. The counter of
-        acknowledgements can lag behind the queue's length, so the first and the last step may be left out.
-        """
-        totals = self.acknowledged[-self._since_empty :] if self._since_empty >= _TREND_SAMPLES else ()
-        if not _increase(totals):
-            return 0
-        return max(
-            (_increase(part) + slots) / (STEP * max(len(part) - 1, 1)) for part in (totals, totals[1:-1])
         )
 
 
@@ -246,6 +202,34 @@ def log_of(query: Callable[[str], Any], vhost: str, name: str) -> tuple[int, int
     leader: dict[str, Any] = next((each for each in members if each.get("Raft State") == "leader"), {})
     snapshot, last = leader.get("Snapshot Index"), leader.get("Last Log Index")
     return snapshot if isinstance(snapshot, int) else 0, last if isinstance(last, int) else None
+
+
+def ready_age(query: Callable[[str], Any], vhost: str, queue: Queue) -> float | None:
+    """Return the seconds for which the first message of ``queue`` has been ready, or None if that is unknown.
+
+    A message is older than a sample if the queue had more then than it has since delivered, and has more now
+    than it has since received. Each test alone would be misled: by expiry, and by delayed tasks, which
+    RabbitMQ does not count as received. With priorities, the oldest message can be older still.
+    """
+    age = None
+    for period, step in _RETENTION:
+        parameters = (
+            f"page=1&use_regex=true&name={quote(f'^{re.escape(queue.name)}$', safe='')}"
+            f"&lengths_age={period}&lengths_incr={step}&msg_rates_age={period}&msg_rates_incr={step}"
+        )
+        item = _by_name((query(_path(vhost, parameters)) or {}).get("items")).get(queue.name, {})
+        ready, counters = _series(_nested(item, "messages_ready_details")), _nested(item, "message_stats")
+        if queue.unacknowledged and not counters:  # the broker's `rates_mode` is `none`
+            break
+        delivered, received = (
+            _series(_nested(counters, f"{key}_details")) for key in ("deliver_get", "publish")
+        )
+        for back, length in enumerate(reversed(ready), 1):
+            age = age or STEP / 2  # the latest sample may not have it yet
+            if length <= _increase(delivered[-back:]) or ready[-1] <= _increase(received[-back:]):
+                return age
+            age = max(age, (back - 0.5) * step)
+    return age
 
 
 def memberships(queues: Iterable[Queue]) -> list[dict[str, Any]]:

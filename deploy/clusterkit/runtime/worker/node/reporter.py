@@ -57,6 +57,7 @@ class Reporter:
         self._backoff = Backoff()
         self._reported_at = 0.0
         self._is_clock_off = False
+        self._restarts: int | None = None
         #: The inventory names of the live instances of this worker node, on all hosts.
         self.peers: set[str] = set()
         #: Set by `resize` if autosizing is on.
@@ -125,6 +126,8 @@ class Reporter:
         consumer = self._consumer
         tasks = consumer.task_consumer
         slots, busy = slot_usage(consumer)
+        if self._restarts is None:
+            self._restarts = node_reports.restarts(self._store, consumer.hostname)
         report = Report(
             pool=pool_of(type(consumer.pool).__module__),
             release=os.environ.get("CLUSTERKIT_RELEASE", ""),
@@ -143,6 +146,7 @@ class Reporter:
             host=host_capacity.measure(),
             clock_ahead=self._check_clock(),
             started=_STARTED,
+            restarts=self._restarts,
             direct=True,
             crashes=counters.crashes(),
             pinning=long_runs.oldest(),

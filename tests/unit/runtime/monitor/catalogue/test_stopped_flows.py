@@ -16,6 +16,7 @@ from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Re
 from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.catalogue.topology import HeldMessages
 from clusterkit.runtime.monitor.queues import health
+from clusterkit.runtime.monitor.queues.backlog import Wait, Waits
 from clusterkit.runtime.monitor.queues.statistics import Queue, Samples
 from tests.support.servers import resultstore
 
@@ -69,10 +70,10 @@ def test_every_queue_whose_forwarding_has_stopped_gets_the_advice_to_restart(que
 def late_queue(run_seconds):
     counts = Counts(ran=Histogram(100 * run_seconds, [100]))
     report = Report("prefork", "r", 2, 2, ("cpu",), final=False, tasks={"add": counts})
-    samples = Samples(tuple(range(9_000, 9_120, 10)), tuple(range(0, 1_200, 100)))
     reports = Reports({"cpu@h1": replace(report, occupants={"cpu": {"add": 2}})})
     return (
-        Queues({"cpu": Queue("cpu", "quorum", samples.waiting, 2, 1, samples=samples)}),
+        Queues({"cpu": Queue("cpu", "quorum", 9_000, 2, 1)}),
+        Waits({"cpu": Wait(90, is_late=True)}),
         reports,
         Paused(()),
     )

@@ -8,9 +8,10 @@ from dataclasses import replace
 import pytest
 
 from clusterkit.runtime.contract.actions import Entry, Outcome
+from clusterkit.runtime.contract.counters import Report
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Finding
 from clusterkit.runtime.monitor.flower import timeline
-from clusterkit.runtime.monitor.flower.incidents import Incidents
+from clusterkit.runtime.monitor.flower.incidents import Excuses, Incidents
 from clusterkit.runtime.remedies import Manual
 
 DOWN = Finding("worker node io@h1 is down", Manual("start it"), "io@h1", entry=ENTRIES["node-silent"])
@@ -41,6 +42,46 @@ def test_only_a_short_break_of_flower_continues_an_incident(tmp_path, again, exp
     restarted = Incidents(tmp_path / "file")
     restarted.note([DOWN], again)
     assert listed(restarted) == expected
+
+
+def test_each_pause_is_an_incident_of_its_own(tmp_path):
+    incidents = Incidents(tmp_path / "file")
+    for now, who in ((10, "ann"), (20, "bob"), (30, "bob")):
+        incidents.note([replace(PAUSED, what=f"paused by {who}", seen=str(now))], now)
+    assert [(each.what[-3:], goes_on) for each, goes_on in incidents.since(0)] == [
+        ("ann", False),
+        ("bob", False),
+        ("bob", True),
+    ]
+
+
+def test_a_silent_node_that_turns_out_dead_is_one_outage(tmp_path):
+    incidents = Incidents(tmp_path / "file")
+    incidents.note([replace(DOWN, entry=ENTRIES["node-without-heartbeat"])], 10)
+    for now in (60, 120):
+        incidents.note([DOWN], now)
+    incidents.note([], 130)
+    assert listed(incidents) == [("Outage", 10, 120)]
+
+
+def test_a_healed_crash_is_listed_once(tmp_path):
+    report = Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={}, started=50)
+    for now in (60, 70):  # Flower restarts in between
+        incidents = Incidents(tmp_path / "file")
+        incidents.note_crashes({"io@h1": replace(report, restarts=1), "cpu@h1": report}, now)
+    assert listed(incidents) == [("Crash", 50, 50)]
+
+
+def test_a_planned_change_excuses_only_a_new_problem_and_only_for_a_minute():
+    excuses, old = Excuses(), replace(DOWN, subject="cpu@h1")
+    assert excuses.apply([old], 0) == [old]
+    excuses.is_planned = True
+    *others, remark = excuses.apply([old, DOWN, PAUSED], 10)
+    assert (others, remark.id, remark.severity) == ([old, PAUSED], "planned-change", "remark")
+    assert excuses.apply([DOWN], 70) == [DOWN]
+    assert excuses.apply([old], 80) != [old]
+    excuses.is_planned = False
+    assert excuses.apply([old], 90) == [old]
 
 
 def test_keeps_the_latest_incidents_and_those_that_go_on(tmp_path, monkeypatch):

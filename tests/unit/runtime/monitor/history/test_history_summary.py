@@ -139,3 +139,9 @@ def test_a_task_is_failing_only_for_30_seconds_after_its_last_failure(tmp_path: 
     (burst,) = summary.current_bursts(history, NOW - 30)
     assert burst["failed"] == 10
     assert summary.current_bursts(history, NOW - 15) == []
+
+
+def test_a_task_that_fails_every_minute_is_failing_in_between(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", ended(range(900, 240, -60), error="down"))
+    assert all(summary.current_bursts(history, NOW - ago) for ago in range(290, 200, -10))
+    assert summary.current_bursts(history, NOW - 170) == []

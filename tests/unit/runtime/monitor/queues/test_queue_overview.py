@@ -45,20 +45,17 @@ def row(store: Store, name: str, *, out: float = 10, growth: float = 0, **more: 
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ({"growth": -4}, {"in_rate": 6, "wait": 60, "empty_in": 150, "problem": ""}),
-        ({"growth": 5}, {"in_rate": 15, "wait": 60, "empty_in": None}),
+        ({"growth": -4}, {"in_rate": 6, "problem": ""}),
+        ({"growth": 5}, {"in_rate": 15, "wait": None, "is_late": False}),  # nothing has measured the wait
         ({"message_stats": [], "effective_policy_definition": []}, {"out_rate": 0}),  # it never had an ack
-        ({"out": 0}, {"wait": None, "empty_in": None}),
-        ({"messages_ready": 0}, {"wait": 0, "empty_in": 0}),
-        ({"messages_ready": 0, "consumers": 0}, {"wait": None, "empty_in": 0, "problem": "has no consumer"}),
-        ({"consumers": 0, "growth": -4}, {"wait": None, "empty_in": None, "problem": "has no consumer"}),
+        ({"messages_ready": 0, "consumers": 0}, {"problem": "has no consumer"}),
         (
             {"effective_policy_definition": {"max-length": 600}},
             {"problem": "is full with 600 messages, and publishers are refused"},
         ),
     ],
 )
-def test_estimates_and_problems(store: Store, given: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_rates_and_problems(store: Store, given: dict[str, Any], expected: dict[str, Any]) -> None:
     assert expected.items() <= row(store, "plain", **given).items()
 
 
@@ -209,13 +206,3 @@ def test_a_node_that_has_missed_a_report_runs_nothing(store: Store) -> None:
         assert {"running": 2, "occupants": {"resize": 2}}.items() <= row(store, "late").items()
         admin.expire(f"{counters.PREFIX}late@h1", 35)
         assert {"running": 0, "occupants": {}}.items() <= row(store, "late").items()
-
-
-def test_a_growing_queue_says_so(store: Store) -> None:
-    samples = [{"timestamp": step, "sample": 50 * step} for step in range(12, -1, -1)]
-    found = row(store, "plain", growth=-1, messages_ready_details={"samples": samples})
-    assert (found["trend"], found["empty_in"], overview.cell(found, "empty_in")) == (
-        "growing",
-        None,
-        "growing",
-    )

@@ -1,0 +1,132 @@
+"""Measures each queue's wait: the age of its oldest due task that has not started. Flower runs this.
+
+The history knows such a task wherever it is: ready, prefetched, deferred, or overdue in a delay queue. It
+lacks the ready messages of a producer that sends no events, so their age comes from the broker's counters.
+
+Fetching a queue's first message would count as a delivery, and would miss all tasks that are not ready.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections import deque
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
+from clusterkit.runtime.contract.store_keys import WAITS
+from clusterkit.runtime.monitor.history import waiting
+from clusterkit.runtime.monitor.history.queries import HistoryError
+from clusterkit.runtime.monitor.queues import backlog, health, statistics
+from clusterkit.runtime.monitor.queues.backlog import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    import redis
+
+    from clusterkit.runtime.monitor.history.queries import History
+    from clusterkit.runtime.monitor.observe import Broker
+    from clusterkit.runtime.monitor.queues.statistics import Queue
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between two measurements, and for which one is valid.
+_INTERVAL, _KEPT = 3, 15
+#: A queue is late from a wait of over the first number of seconds, until the wait is below the second.
+_LATE, _CAUGHT_UP = 60, 30
+#: Seconds by which the history may be behind.
+_MAX_LAG: Final = 10
+#: The readings of the broker that `room` covers. A single count may be from a queue that is recovering.
+_READINGS: Final = 4
+#: A part of a deferral's `Attempt.detail` -> `Wait.held_by`.
+_DEFERRALS: Final = {"Deferred: ": "release", "is rate-limited": "rate", "waits for its key": "key"}
+
+
+class WaitMeter:
+    """Measures the waits of the task queues ``names``, and keeps them in the result ``store``."""
+
+    def __init__(self, store: redis.Redis, broker: Broker, history: History, names: Collection[str]) -> None:
+        self._store, self._broker, self._history, self._names = store, broker, history, names
+        self._readings: deque[tuple[float, Mapping[str, Queue]]] = deque(maxlen=_READINGS)
+
+    def run(self, recorded_until: Callable[[str], float]) -> None:
+        """Call `measure` in an endless loop."""
+        logged = ""
+        while True:
+            try:
+                self.measure(recorded_until)
+                logged = ""
+            except Exception as error:  # noqa: BLE001 - the waits are unknown until the next success
+                if logged != repr(error):
+                    logger.warning("cannot measure how long tasks wait: %s", logged := repr(error))
+            time.sleep(_INTERVAL)
+
+    def measure(self, recorded_until: Callable[[str], float]) -> None:
+        """Store the waits. ``recorded_until`` returns the time until which the history has a queue's events.
+
+        The servers' errors propagate.
+        """
+        queues, earlier = self._broker.queues(), backlog.read(self._store)
+        self._readings.append((time.monotonic(), queues))
+        waits: dict[str, Any] = {}
+        for name in self._names:
+            wait = self._wait(queues, name, recorded_until(name))
+            was_late = earlier.of(name).is_late
+            is_late = was_late if wait.seconds is None else wait.seconds > (_CAUGHT_UP if was_late else _LATE)
+            waits[name] = asdict(replace(wait, is_late=is_late))
+        self._store.set(WAITS, json.dumps(waits), ex=_KEPT)
+
+    def _wait(self, queues: Mapping[str, Queue], name: str, until: float) -> Wait:
+        queue = queues.get(name)
+        if not queue or not queue.counted:
+            return Wait()
+        if not queue.messages and health.delayed_tasks(queues) == 0:
+            return Wait(0)
+        wait, known = Wait(), 0
+        if until > time.time() - _MAX_LAG:
+            after = 0 if queue.messages else until - waiting.COUNTED  # a purge shows before the next review
+            try:
+                oldest, known = self._history.waiting(name, until, queue.ready, after)
+            except HistoryError as error:
+                logger.debug("cannot read the waiting tasks: %s", error)
+            else:
+                wait = _of_task(oldest[0], queue, until) if oldest else Wait(0)
+        if known < queue.ready:
+            age = statistics.ready_age(self._broker.query, self._broker.vhost, queue)
+            if not wait.seconds or (age or 0) > wait.seconds + statistics.STEP:
+                return Wait(age)
+        return wait
+
+    def room(self) -> dict[str, waiting.Room]:
+        """Return the room of each task queue whose latest counts are all known."""
+        readings = [queues for at, queues in tuple(self._readings) if at > time.monotonic() - 2 * _KEPT]
+        if len(readings) < _READINGS or None in map(health.delayed_tasks, readings):
+            return {}
+        overdue = {}
+        for level in range(DELAY_LEVELS):
+            name = f"{DELAY_PREFIX}{level}"
+            lengths = [queues[name].messages if name in queues else 0 for queues in readings]
+            overdue[1 << level] = lengths[-1] if lengths == sorted(lengths) else 0
+        return {
+            name: waiting.Room(
+                max(queues[name].ready + health.due_tasks(queues, name) for queues in readings),
+                max(queues[name].unacknowledged for queues in readings),
+                overdue,
+            )
+            for name in self._names
+            if all(name in queues and queues[name].counted for queues in readings)
+        }
+
+
+def _of_task(oldest: waiting.Oldest, queue: Queue, at: float) -> Wait:
+    held_by = ""
+    if oldest.arrives > at - waiting.COUNTED:  # after that, it has returned and needs only a slot
+        details = [each.detail for each in oldest.task.attempts[-2:] if each.state is State.DEFERRED]
+        held_by = next((hold for words, hold in _DEFERRALS.items() if details and words in details[-1]), "")
+    elif oldest.delay and not queue.ready:
+        held_by = "delay"
+    return Wait(round(at - oldest.since, 1), task=oldest.task.name, held_by=held_by)
