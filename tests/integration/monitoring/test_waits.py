@@ -212,3 +212,30 @@ def test_the_wait_follows_the_ledger(run: Run) -> None:
             f" {sum(error > 15 for error in errors)} off by over 15 s"
         )
     assert not faults, "\n".join([*faults, *MEASUREMENTS])
+
+
+@pytest.mark.gate
+def test_each_late_queue_is_named_with_its_reason(run: Run) -> None:
+    run.launch("default", "rate,key,paused,delay")
+    for _ in range(3):
+        run.send("default", "plain", 3_000)
+        run.send("key", "one", 3_000)
+    for _ in range(2 * WAIT_TIMEOUT // 10):
+        run.send("rate", "metered", 0.01)
+    run.send("paused", "plain", 0.01)
+    run.send("delay", "plain", 0.01, countdown=32)
+    run.send_foreign("io", 0.01)
+    unnamed = dict(REASONS)
+
+    def has_named_all(rows: dict[str, Any]) -> bool:
+        for queue in [queue for queue, reason in unnamed.items() if rows[queue]["reason"] == reason]:
+            del unnamed[queue]
+        return not unnamed
+
+    run.until(has_named_all)
+    assert not any(rows[queue]["is_late"] for _, rows in run.samples for queue in ("cpu", "burst"))
+    for queue in REASONS:
+        for at, rows in run.samples:
+            assert (rows[queue]["wait"] or 0) <= max(at - min(run.due[queue].values()), 0) + TOLERANCE, queue
+    run.purge("io")
+    run.until(lambda rows: (rows["io"]["wait"], rows["io"]["is_late"]) == (0, False))
