@@ -4,7 +4,10 @@ from celery import Celery
 
 from clusterkit.runtime import configure
 
-app = Celery("tasks", include=["tasks.hello", "tasks.compute", "tasks.crawl", "tasks.probes", "tasks.text"])
+app = Celery(
+    "tasks",
+    include=["tasks.hello", "tasks.compute", "tasks.crawl", "tasks.probes", "tasks.shop", "tasks.text"],
+)
 
 # The inventory declares these queues and assigns worker nodes to them. Other tasks use its default queue.
 app.conf.task_routes = {
@@ -20,6 +23,7 @@ app.conf.beat_schedule = {
         "schedule": 60.0,
         "args": ["from the schedule"],
     },
+    "hourly-sales-report": {"task": "tasks.shop.sales_report", "schedule": 3_600.0},
 }
 
 # Every producer may call the public functions of these modules through ClusterExecutor. Remove this setting

@@ -78,9 +78,7 @@ and in modules. | An existing value is never replaced. |
 | --- | --- | --- |
 | `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), in place of Flower's own; check logins. | \
 Flower does not start. |
-| `flower.urls.settings` | Load the kit's templates beside Flower's. | Flower does not start. |
-| Flower's templates | Add tabs, styles, the guide and the banner; omit unused scripts. | The edit is \
-skipped with a warning. Without the file, Flower does not start. |
+| `flower.urls.settings` | Load the kit's templates in place of Flower's. | Flower does not start. |
 
 ## Process-wide settings
 

@@ -168,6 +168,47 @@ def test_failures_are_grouped_by_cause_and_a_dropped_group_closes_until_it_is_re
     shows(page, f"{failed.replace('failed', 'dropped')}&page=99", "5 tasks.", "The list ends before page 99")
 
 
+def test_a_dropped_task_is_restored_on_its_own_page_once(page: Page, app: Celery, mark: str) -> None:
+    task_id, other = (app.send_task(FAIL, [mark], queue="default").id for _ in range(2))
+    shows(page, f"/tasks?state=failed&search={mark}", "Drop all 2")
+    press(page, "Drop all 2", "Drop")
+    shows(page, f"/task/{task_id}", "DROPPED")
+    browser.follow(page.get_by_role("button", name="Restore"))
+    in_another_tab = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
+    address = page.url
+    browser.follow(page.get_by_role("link", name="Cancel"))
+    assert press(page, "Restore").startswith("Done. Restored 1 of 1")
+    assert page.url.endswith(f"/task/{task_id}")
+    shows(page, f"/task/{task_id}", "Restored by ann", "2 ✕ FAILED")
+    refused = page.request.post(address, form=in_another_tab | {"confirmed": "yes"})
+    assert "no longer dropped" in refused.text()
+
+    # Two files now have the task, and only the newer message is sent.
+    press(page, "Drop")
+    assert "Dropped 1 of 1" not in shows(page, f"/task/{other}", "DROPPED")
+    shows(page, f"/tasks?state=dropped&search={mark}", "Restore all 2")
+    assert press(page, "Restore all 2", "Restore").startswith("Done. Restored 2 of 2")
+    shows(page, f"/task/{other}", "2 ✕ FAILED")
+    assert "4 ✕ FAILED" not in shows(page, f"/task/{task_id}", "3 ✕ FAILED")
+
+
+@pytest.mark.long
+def test_terminates_a_task_from_the_running_list(page: Page, app: Celery) -> None:
+    task_id = running(page, app)
+    page.goto(f"/tasks?state=running&search={task_id}")
+    press(page, "Terminate")
+    shows(page, f"/task/{task_id}", "REVOKED", "Terminated", "ann via Flower")
+
+
+@pytest.mark.long
+def test_every_cause_of_failure_can_be_shown(page: Page, app: Celery, mark: str) -> None:
+    for letter in "abcdefghijklmnopqrstuv":
+        app.send_task(FAIL, [f"customer {letter} {mark}"], queue="default")
+    shows(page, f"/tasks?state=failed&search={mark}", "Show 2 more causes")
+    browser.follow(page.get_by_role("link", name="Show 2 more causes"))
+    assert page.get_by_label("Failures by cause").locator("li").count() == 22
+
+
 def test_retries_all_matches(page: Page, app: Celery, mark: str) -> None:
     for _ in range(3):
         app.send_task(FAIL, [mark], queue="default")
@@ -267,7 +308,7 @@ def test_a_retry_says_what_holds_for_its_chord(page: Page, app: Celery, mark: st
     shows(page, f"/task/{delayed}", "DELAYED")
     press(page, "Revoke")
     shows(page, f"/task/{body}", "1 of 2 members failed. Revoked: 1 of 2 members.")
-    assert page.locator(f".kit-members a[href='/task/{delayed}']").count()
+    assert page.locator(f".kit-branch a[href='/task/{delayed}']").count()
 
     member, _, body = send(queue="default")
     shows(page, f"/task/{body}", "SKIPPED", "This step never ran")

@@ -165,7 +165,6 @@ def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) 
     for path, period in periods.items():
         eventually(functools.partial(opens, page, f"/{path}"), what=f"{path} loads", every=1)
         assert period in page.locator("main").inner_text()
-        assert not page.locator("footer").count()
         # One script, because a page that updates itself replaces the element.
         styles.add(page.evaluate("getComputedStyle(document.querySelector('h1')).font"))
     assert len(styles) == 1, styles
@@ -301,7 +300,7 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     browser.confirm(page, "Run now")
     task_id = page.get_by_role("status").inner_text().partition(" as task ")[2].partition(".")[0]
     again = page.request.post("/schedule", form=form | {"confirmed": "yes"})
-    assert f"as task {task_id}." in again.text(), "a double click sends no second task"
+    assert f">{task_id}</a>." in again.text(), "a double click sends no second task"
     assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"
     assert any(
         (entry["name"], entry["rule"]) == ("echo-every-minute", "every minute")
@@ -357,10 +356,10 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         assert printed == viewer.get(f"task/{body}?format=json").json()["task"]
         assert [member["id"] for member in printed["workflow"][0]["members"][:2]] == [failing, held]
 
-        page.get_by_role("list", name="Failed and unfinished members").get_by_role("link").first.click()
+        page.get_by_role("list", name="Members").get_by_role("link").first.click()
         page.wait_for_url(f"**/task/{failing}")
         assert error in page.get_by_role("table", name="Attempts").inner_text()
-        assert page.locator(".detail-row", has_text="Arguments").first.locator("dd").inner_text() == "(***)"
+        assert page.locator(".detail-row", has_text="Arguments").first.locator("dd").inner_text() == "***"
         assert not page.locator("#injected").count()
         browser.check_layout(page, "task-failed")
 

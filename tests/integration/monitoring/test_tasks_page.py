@@ -110,6 +110,7 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     assert "REVOKED" in page.request.get(f"/tasks?search={task_id}").text(), "the badge changes at once"
     assert "REVOKED" in wait_for(page, "/tasks?state=revoked&search=1042", "1 task.").inner_text()
     assert task_id not in page.request.get("/tasks?state=delayed").text()
+    assert task_id in page.request.get(f"/tasks?search={task_id.upper()}").text()
     browser.follow(row.get_by_role("link", name=ECHO))
     assert "REVOKED" in page.locator("h1").inner_text()
 

@@ -28,6 +28,35 @@ _QUIET = [
     "--no-first-run",
 ]
 _DESKTOP, _PHONE = 1280, 390
+#: Returns what a reader cannot read or reach. Text may end in an ellipsis, and a row may scroll.
+_LAYOUT_FAULTS = """() => {
+  const faults = new Set(), page = document.documentElement;
+  const isShown = (element) => element.checkVisibility() && !element.closest(".kit-hidden, .visually-hidden");
+  if (page.scrollWidth > page.clientWidth) faults.add("the page scrolls sideways");
+  for (const element of document.querySelectorAll("main :is(td, th, dd, a, button, input, select)")) {
+    const {right} = element.getBoundingClientRect(), name = element.innerText.trim().slice(0, 40);
+    if (!isShown(element) || !element.offsetWidth) continue;
+    if (element.matches("td, th, dd, button") && element.scrollWidth > element.clientWidth + 1)
+      faults.add(`overflows: ${name}`);
+    for (let outer = element.parentElement; outer; outer = outer.parentElement) {
+      const {overflowX, textOverflow, display} = getComputedStyle(outer);
+      if (overflowX === "auto" || textOverflow === "ellipsis") break;
+      if (display !== "inline" && right > outer.getBoundingClientRect().right + 1)
+        faults.add(`clipped: ${name}`);
+    }
+  }
+  const texts = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT);
+  const range = new Range();
+  for (let text; (text = texts.nextNode()); ) {
+    if (!isShown(text.parentElement)) continue;
+    for (const {0: word, index} of text.data.matchAll(/(?<!\\S)[\\w.@]{2,20}(?!\\S)/g)) {
+      range.setStart(text, index);
+      range.setEnd(text, index + word.length);
+      if (new Set([...range.getClientRects()].map(({top}) => top)).size > 1) faults.add(`split: ${word}`);
+    }
+  }
+  return [...faults];
+}"""
 
 
 @contextlib.contextmanager
@@ -100,16 +129,22 @@ def confirm(page: Page, button: str) -> None:
     follow(page.locator(".kit-confirm").get_by_role("button", name=button))
 
 
+def layout_faults(page: Page, width: int) -> list[str]:
+    """Return the cells and controls that are clipped at ``width``, and the short words that are split."""
+    page.set_viewport_size({"width": width, "height": 800})
+    page.evaluate("dispatchEvent(new Event('resize'))")  # the charts would otherwise follow a frame later
+    return [f"{page.url} at {width} px: {fault}" for fault in page.evaluate(_LAYOUT_FAULTS)]
+
+
 def check_layout(page: Page, name: str) -> None:
     """Assert that the open page fits a phone. Save light, dark and phone pictures in $TEST_SCREENSHOTS."""
     folder = os.environ.get("TEST_SCREENSHOTS")
     for look in ("phone", "dark", "light") if folder else ("phone", "light"):
-        width = _PHONE if look == "phone" else _DESKTOP
-        page.set_viewport_size({"width": width, "height": 600})
+        faults = layout_faults(page, _PHONE if look == "phone" else _DESKTOP)
         if folder:
             page.emulate_media(color_scheme="dark" if look == "dark" else "light")
             page.screenshot(path=Path(folder, f"{name}-{look}.png"), full_page=True, animations="disabled")
-        assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{look}: scrolls sideways"
+        assert not faults, "\n".join(faults)
 
 
 @contextlib.contextmanager

@@ -110,6 +110,8 @@ class Member(TypedDict):
     error: str
     is_skipped: bool
     """Whether it never ran, and has the failure of an earlier step."""
+    earlier: NotRequired[list[Step]]
+    """Only the first members of a group have this: the steps before the task, if the member is a chain."""
 
 
 class Step(Member):

@@ -66,4 +66,15 @@ def key(task_name: str, error: str, traceback: str) -> str:
 def _pattern(error: str) -> str:
     """Return ``error`` without its variable parts. The status of a response is not one."""
     unquoted = _LITERAL.sub(lambda literal: _QUOTED.sub("*", literal[2]), error)
-    return _WORD.sub(lambda word: "*" if not word[1] and _VARIABLE.search(word[0]) else word[0], unquoted)
+    return _starred(unquoted)
+
+
+def _starred(text: str) -> str:
+    return _WORD.sub(lambda word: "*" if not word[1] and _VARIABLE.search(word[0]) else word[0], text)
+
+
+def common(error: str) -> str:
+    """Return what the errors with the `key` of ``error`` have in common, with `*` for each variable part."""
+    name, bracket, message = error[:_COMPARED].partition("(")
+    message = _LITERAL.sub(lambda literal: literal[1] + _QUOTED.sub("*", literal[2]) + literal[1], message)
+    return name + bracket + _starred(message) if bracket else _starred(name)

@@ -46,7 +46,8 @@ _STATE_NOTES: Final[dict[str, str]] = {
     State.INTERRUPTED: "Its node restarted before it reported an outcome. The task runs again, unless the"
     " node had already acknowledged the message.",
     "SKIPPED": "This step never ran, because an earlier step failed. Celery gives it that step's error.",
-    "DROPPED": "This task failed, and its message was moved to a file. clusterkit queue load restores it.",
+    "DROPPED": "This task failed, and its message was moved to a file, which the drop's audit entry names."
+    " clusterkit queue load restores it.",
 }
 _UNMATCHED: Final = (
     "This ID looks shortened, and no task with a record matches it. If this is the whole ID, revoke the task"
@@ -141,7 +142,7 @@ def describe(
     task = (history.task(task_id) if history else None) or Task(task_id)
     steps = workflow_steps.around(history, store, task) if history else []
     if steps and not task.updated:
-        task.name = next((step["name"] for step in steps if step["id"] == task_id), "")
+        task.name = workflow_steps.name_of(task_id, steps)
         task.stored = State.PENDING
     (stored,) = [results.Result(revoked=task.revoked)] if store is None else results.read(store, [task_id])
     is_unmatched = task_ids.is_short(task_id) and not (

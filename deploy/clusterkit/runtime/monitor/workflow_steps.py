@@ -1,9 +1,16 @@
-"""Draws the workflow around a task, from the links in the history. It reads a bounded number of tasks."""
+"""Draws the workflow around a task, from the links in the history. It reads a bounded number of tasks.
+
+A workflow is a chain of steps, and each member of a group is again a chain. Celery makes only the last task
+of that chain a member. A task's links look ahead, and a link with a position leaves the group that the steps
+before it are in. So the drawing starts at the outermost chain, and finds each chain from its end.
+"""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
+from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, cast
 
 from clusterkit.runtime.contract.attempts import MAX_STEPS, Link, State, word
@@ -11,7 +18,7 @@ from clusterkit.runtime.monitor.history import results
 from clusterkit.runtime.monitor.history.tasks import Task
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from redis import Redis
 
@@ -20,6 +27,8 @@ if TYPE_CHECKING:
 
 #: The members shown of a group.
 SHOWN: Final = 100
+#: The members of a group whose chains are drawn, and the groups of a workflow that get more than one.
+_BRANCHES, _GROUPS = 5, 12
 _SKIPPED: Final = "SKIPPED"
 _FAILED: Final = frozenset({State.FAILURE, State.REVOKED, _SKIPPED})
 #: The error that Celery gives a chord's body when a member has failed.
@@ -32,41 +41,109 @@ def around(history: History, store: Redis | None, task: Task) -> list[Step]:
     Without a ``store``, they have the states in the history.
     """
     own = Link("task", task.id, task.name)
-    earlier, rest = _split(history, own)
+    _, rest = _split(history, own)
     later = max(task.links, tuple(rest[1:]), key=len)  # until a node receives a step, an earlier one has them
-    group = later[0][:2] if later and later[0].position is not None else None
-    links = list(later) if group and not earlier else [*earlier, rest[0] if rest else own, *later]
-    if links == [own]:
-        return []
-    added = len(earlier)
-    while added < MAX_STEPS:
-        earlier, rest = _split(history, links[0])
-        if not earlier:
-            break
-        links[:1] = [*earlier, rest[0]]
-        added += len(earlier)
-    links = links[max(added - MAX_STEPS, 0) :]
-    steps = []
-    for index, link in enumerate(links):
-        if link.kind == "task":
-            (member,) = _members(history, store, [history.task(link.id) or _unsent(link)])
-            steps.append(cast("Step", member | {"kind": "task", "has_task": link.id == task.id}))
-        else:
-            last_step = links[index - 1] if index and link.position is not None else None
-            steps.append(_group(history, store, link, last_step, has_task=link[:2] == group))
-    return steps
+    drawing = _Drawing(history, store, [rest[0] if rest else own, *later])
+    outermost = _last_chain(drawing.path)
+    links = [*_up_to(history, outermost[0]), *outermost[1:]]
+    return [] if links == [own] else drawing.chain(links)
+
+
+def name_of(task_id: str, steps: Sequence[Step]) -> str:
+    """Return the name under which a task is drawn in ``steps``, or ""."""
+    return next((member["name"] for member in _drawn(steps) if member["id"] == task_id), "")
+
+
+def _drawn(steps: Sequence[Step]) -> Iterator[Member]:
+    for step in steps:
+        yield step
+        for member in step.get("members", ()):
+            yield from _drawn(member.get("earlier", ()))
+            yield member
+
+
+def _last_chain(links: Sequence[Link]) -> list[Link]:
+    """Return the end of ``links`` that is in one chain: from the last group that they leave."""
+    start = max((index for index, link in enumerate(links) if link.position is not None), default=0)
+    return list(links[start:])
 
 
 def _split(history: History, step: Link) -> tuple[list[Link], list[Link]]:
-    """Return the steps before ``step``, and those from it on, as one earlier task has them."""
-    earlier = history.before(step.kind, step.id)
-    links = [Link("task", earlier.id, earlier.name), *earlier.links] if earlier else []
-    index = next((index for index, link in enumerate(links) if index and link[:2] == step[:2]), 0)
-    if not earlier or not index:
-        return [], []
-    if index > 1 and links[1].position is not None and not history.before("task", earlier.id):
-        return links[1:index], links[index:]  # its group stands for it
-    return links[:index], links[index:]
+    """Return the steps of its chain before ``step``, and those from it on, as one earlier task has them."""
+    if task := history.before(step.kind, step.id):
+        links = _path(task)
+        for index, link in enumerate(links):
+            if index and link[:2] == step[:2] and link.position is None:
+                return _last_chain(links[:index]), links[index:]
+    return [], []
+
+
+def _up_to(history: History, step: Link) -> list[Link]:
+    """Return the latest steps before ``step`` in its own chain, and then that step."""
+    links = [step]
+    while len(links) <= MAX_STEPS:
+        earlier, rest = _split(history, links[0])
+        if not earlier:
+            break
+        links[:1] = [*earlier, rest[0]]  # only an earlier task knows the size of a group
+    return links[-MAX_STEPS - 1 :]
+
+
+def _path(task: Task) -> list[Link]:
+    return [Link("task", task.id, task.name), *task.links]
+
+
+def _end_in(group: Link, path: Sequence[Link]) -> Link | None:
+    """Return the last task of the member of ``group`` that ``path`` starts in, if it starts in one."""
+    for previous, link in pairwise(path):
+        if link[:2] == group[:2] and link.position is not None and previous.kind == "task":
+            return previous
+    return None
+
+
+@dataclass
+class _Drawing:
+    history: History
+    store: Redis | None
+    path: list[Link]
+    """The task whose page is drawn, and its links."""
+    groups: set[tuple[str, str]] = field(default_factory=set)
+    """Those that are drawn so far. Reused ids could otherwise nest without an end."""
+
+    def chain(self, links: Sequence[Link], following: Link | None = None) -> list[Step]:
+        """Return the steps of ``links``, which lead to the step ``following``."""
+        steps = []
+        for link, after in zip(links, [*links[1:], following], strict=False):
+            if link.kind == "task":
+                (member,) = _members(self.history, self.store, [self.history.task(link.id) or _unsent(link)])
+                steps.append(cast("Step", member | {"kind": "task", "has_task": link.id == self.path[0].id}))
+            elif (link.kind, link.id) not in self.groups:
+                self.groups.add((link.kind, link.id))
+                steps.append(self._fork(link, after))
+        return steps
+
+    def _fork(self, link: Link, after: Link | None) -> Step:
+        """Return a group, with the chains of its first members and of the member that has the own task."""
+        history = self.history
+        upstream = history.upstream(after, link.id, SHOWN) if after else []
+        own = _end_in(link, self.path)
+        ends = {end.id: end for end in (own, *(_end_in(link, _path(task)) for task in upstream)) if end}
+        known = {task.id: task for task in history.tasks(ends)}
+        unreached = [known.get(end.id) or _unsent(end) for end in ends.values()]
+        step = _group(history, self.store, link, [task for task in unreached if not task.links])
+        step["has_task"] = bool(own)
+        members = step["members"]
+        if own and own.id in known and all(member["id"] != own.id for member in members):
+            members[-1:] = _members(history, self.store, [known[own.id]])
+        # A member that is a chain which has failed early may still be waiting.
+        stopped = {_end_in(link, _path(task)) for task in upstream if task.state in _FAILED}
+        stopped_ids = {end.id for end in stopped if end}
+        members.sort(key=lambda member: member["id"] not in stopped_ids and member["state"] not in _FAILED)
+        for index, member in enumerate(members):
+            if index < (_BRANCHES if len(self.groups) <= _GROUPS else 1) or (own and own.id == member["id"]):
+                end = Link("task", member["id"], member["name"])
+                member["earlier"] = self.chain(_up_to(history, end)[:-1], end)
+        return step
 
 
 def _unsent(link: Link) -> Task:
@@ -92,15 +169,15 @@ def _counted_as(task: Task) -> str:
     return _SKIPPED if task.closure == _SKIPPED else task.state
 
 
-def _group(
-    history: History, store: Redis | None, link: Link, last_step: Link | None, *, has_task: bool
-) -> Step:
-    """Count a group's members by state, and list the first: failed, then unfinished, then succeeded."""
+def _group(history: History, store: Redis | None, link: Link, unreached: list[Task]) -> Step:
+    """Count a group's members by state, and list the first: failed, then unfinished, then succeeded.
+
+    The ``unreached`` tasks end the members that are chains, and are not recorded as members yet.
+    """
     tasks = history.members(link.kind, link.id, SHOWN)
     counts = Counter(history.member_counts(link.kind, link.id))
     counts.subtract(map(_counted_as, tasks))
-    if last_step and not ((known := history.task(last_step.id)) and known.links):
-        tasks.append(known or _unsent(last_step))  # the member is a chain, which has not got this far
+    tasks += unreached
     members = _members(history, store, tasks)
     members.sort(key=lambda member: (member["state"] not in _FAILED, member["state"] == State.SUCCESS))
     counts = Counter(map(_counted_as, tasks)) + counts
@@ -120,7 +197,7 @@ def _group(
     names = dict.fromkeys(member["name"] for member in members if member["name"])
     return {
         "kind": link.kind,
-        "has_task": has_task,
+        "has_task": False,
         "id": link.id,
         "name": ", ".join(list(names)[:3]),
         "state": State.FAILURE if counts.keys() & _FAILED else state,

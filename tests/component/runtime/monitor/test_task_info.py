@@ -353,12 +353,13 @@ def app(store: Store) -> Iterator[Celery]:
 
 
 def drawn(task: Description) -> str:
-    """Return the workflow as in `a✓ [b✓ c✕] d○`."""
+    """Return the workflow as in `a✓ [b✓ c✓>d✕] e○`, where `>` joins the steps of a member."""
 
     def one(step: Any) -> str:
         if "members" in step:
             return f"[{' '.join(map(one, step['members']))}{' ?' * (step['size'] - len(step['members']))}]"
-        return step["name"] + task_info.sign(step["state"])[0]  # type: ignore[no-any-return]
+        own = step["name"] + task_info.sign(step["state"])[0]
+        return ">".join([*map(one, step.get("earlier", ())), own])
 
     return " ".join(map(one, task["workflow"]))
 
@@ -371,9 +372,14 @@ CANVASES: dict[str, Callable[..., Any]] = {
     "[bad✕ a✓] e✕": lambda s, t: chord([s("a"), s("bad")], t),
     "a✓ [b✓ e✓] c✓ d✓": lambda s, t: s("a") | group(s("b"), t) | s("c") | s("d"),
     "e✓ [a✓ b✓]": lambda s, t: t | group(s("a"), s("b")),
-    "bad✕ b✕ [b✕ c✓] e✕": lambda s, t: chord([s("bad") | s("b"), s("c")], t),
-    "e✓ b✓ [b✓ c✓] d✓": lambda s, t: chord([t | s("b"), s("c")], s("d")),
-    "[a✓ b✓] e✓ [e✓ c✓] d✓": lambda s, t: chord([chord([s("a"), s("b")], t), s("c")], s("d")),
+    "[bad✕>b✕ c✓] e✕": lambda s, t: chord([s("bad") | s("b"), s("c")], t),
+    "[e✓>b✓ c✓] d✓": lambda s, t: chord([t | s("b"), s("c")], s("d")),
+    "[[a✓ b✓]>e✓ c✓] d✓": lambda s, t: chord([chord([s("a"), s("b")], t), s("c")], s("d")),
+    "[bad✕>b✕ a✓>b✓ c✓>b✓] e✕": lambda s, t: chord([s(name) | s("b") for name in ("a", "bad", "c")], t),
+    "e✓ [a✓>b✓ c✓>d✓] a✓": lambda s, t: t | chord([s("a") | s("b"), s("c") | s("d")], s("a")),
+    "a✓ [b✓>c✓ e✓>d✓]": lambda s, t: s("a") | group(s("b") | s("c"), t | s("d")),
+    "[a✓>[b✓ e✓]>c✓ d✓] a✓": lambda s, t: chord([s("a") | chord([s("b"), t], s("c")), s("d")], s("a")),
+    "[hold▸>b○ a✓] e○": lambda s, t: chord([s("a"), s("hold") | s("b")], t),
     "[a✓ e✓] [b✓ c✓]": lambda s, t: chord([s("a"), t], group(s("b"), s("c"))),
     "[a✓ b✓] [c✓ d✓] e✓": lambda s, t: group(s("a"), s("b")) | chord([s("c"), s("d")], t),
     "a✓ hold▸ [ ? ?] e○": lambda s, t: s("a") | s("hold") | group(s("b"), s("c")) | t,

@@ -30,6 +30,19 @@ def traceback(
 )
 def test_ignores_the_variable_parts_of_a_message(first: Exception, second: Exception) -> None:
     assert causes.key("shop.pay", repr(first), "") == causes.key("shop.pay", repr(second), "")
+    assert "*" in causes.common(repr(first))
+
+
+@pytest.mark.parametrize(
+    ("error", "common"),
+    [
+        ("S3Error('gateway returned 401')", "S3Error('gateway returned *')"),
+        ("KeyError('vat_id')", "KeyError('vat_id')"),
+        ("OSError('HTTP 503 for /a/b')", "OSError('HTTP 503 for *')"),
+    ],
+)
+def test_a_cause_shows_only_what_its_errors_share(error: str, common: str) -> None:
+    assert causes.common(error) == common
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import os
 import textwrap
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, cast
 
 import typer
 from rich.text import Text
@@ -20,7 +20,7 @@ from clusterkit.runtime.monitor import task_ids
 from clusterkit.runtime.monitor.queues.dead_message import readable
 lazy from clusterkit.ops.cli.tasks import revoking
 lazy from clusterkit.ops.remote import pages, session
-lazy from clusterkit.runtime.contract.task_listing import Description, Member, Progress
+lazy from clusterkit.runtime.contract.task_listing import Description, Member, Progress, Step
 lazy from clusterkit.runtime.monitor import task_info, timetable
 lazy from clusterkit.runtime.monitor.queues import running
 
@@ -294,12 +294,31 @@ def _print_attempts(task: Description) -> None:
         print_line(f"whole log  {readable(task['log_command'])}  # not masked")
 
 
-def _print(task: Description) -> None:
-    def member_line(prefix: str, member: Member) -> None:
-        mark = "  ← this task" if member["id"] == task["id"] else ""
-        label = "SKIPPED" if member.get("is_skipped") else ""
-        _line(prefix, member["state"], member["name"], member["id"], member["error"], label=label, mark=mark)
+def _print_member(prefix: str, member: Member, own_id: str) -> None:
+    mark = "  ← this task" if member["id"] == own_id else ""
+    label = "SKIPPED" if member.get("is_skipped") else ""
+    _line(prefix, member["state"], member["name"], member["id"], member["error"], label=label, mark=mark)
 
+
+def _print_chain(steps: list[Step], own_id: str, margin: str) -> None:
+    for step in steps:
+        branch, indent = ("└─ ", "   ") if step is steps[-1] else ("├─ ", "│  ")
+        if "members" not in step:
+            _print_member(margin + branch, step, own_id)
+            continue
+        counts = ", ".join(f"{count:,} {word(state)}" for state, count in step["counts"].items())
+        _line(margin + branch, step["state"], f"{step['label']}: {counts}")
+        listed, inner = step["members"][:_LISTED], f"{margin}{indent}  "
+        for member in listed:
+            if earlier := member.get("earlier"):
+                _print_chain([*earlier, cast("Step", member)], own_id, inner)
+            else:
+                _print_member(inner, member, own_id)
+        if step["size"] > len(listed):
+            print_line(f"{inner}and {step['size'] - len(listed):,} more")
+
+
+def _print(task: Description) -> None:
     _line("", task["state"], task["name"], task["id"], label=task["label"])
     facts = {**task, "progress": task["progress"] and _progress(task["progress"])}
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "sent", "due", "parent"):
@@ -311,16 +330,5 @@ def _print(task: Description) -> None:
     _print_attempts(task)
     if task["workflow"]:
         print_line(f"workflow   {readable(task['waiting'])}")
-    for step in task["workflow"]:
-        branch, indent = ("└─ ", "   ") if step is task["workflow"][-1] else ("├─ ", "│  ")
-        if step["kind"] == "task":
-            member_line(branch, step)
-            continue
-        counts = ", ".join(f"{count:,} {word(state)}" for state, count in step["counts"].items())
-        _line(branch, step["state"], f"{step['label']}: {counts}")
-        listed = step["members"][:_LISTED]
-        for member in listed:
-            member_line(f"{indent}  ", member)
-        if step["size"] > len(listed):
-            print_line(f"{indent}  and {step['size'] - len(listed):,} more")
+    _print_chain(task["workflow"], task["id"], "")
     print_warnings(*map(readable, task["notes"]))

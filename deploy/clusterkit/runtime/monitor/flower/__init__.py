@@ -1,7 +1,8 @@
 """The kit's pages in Flower (docs/howto/pages.md). Flower's configuration file calls `install`.
 
 The pages are rendered on the server and have no inline script or style sheet, so they need no exception in
-the proxy's content security policy. Tornado's templates escape every value.
+the proxy's content security policy. Tornado's templates escape every value. Of Flower's own files, they use
+only the icon and the script that chooses the theme.
 
 They read RabbitMQ's statistics, the history, and the reports that workers and the scheduler write to the
 result store. Inspecting the workers for each view would let every open page slow every worker. Flower imports
@@ -12,14 +13,12 @@ uPlot's release files, because the chart libraries on PyPI are far larger.
 from __future__ import annotations
 
 import json
-import logging
-import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import flower.urls
-from tornado import template, web
+from tornado import web
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.contract import logins
@@ -28,7 +27,6 @@ from clusterkit.runtime.monitor.flower.audit import AuditPage
 from clusterkit.runtime.monitor.flower.guide import GuidePage
 from clusterkit.runtime.monitor.flower.home import HomePage
 from clusterkit.runtime.monitor.flower.job_list import JobsPage
-from clusterkit.runtime.monitor.flower.page import STARTED
 from clusterkit.runtime.monitor.flower.queues import QueuesPage
 from clusterkit.runtime.monitor.flower.schedule import SchedulePage
 from clusterkit.runtime.monitor.flower.site import Site
@@ -42,54 +40,23 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime.monitor.flower.page import Page
 
-logger = logging.getLogger(__name__)
-
+#: In the order of their tabs. A page whose path has a parameter is below another page's tab.
 _PAGES: Final[tuple[type[Page], ...]] = (
     HomePage,
     WorkersPage,
     WorkerPage,
-    JobsPage,
-    QueuesPage,
-    SchedulePage,
     TasksPage,
     TaskPage,
     StackPage,
+    JobsPage,
+    QueuesPage,
+    SchedulePage,
     AuditPage,
     GuidePage,
 )
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
 _SWITCH_INTERVAL: Final = 0.0003
-_LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
-  class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
-_TABS: Final = "".join(
-    f"{{% if {not page.is_restricted} or current_user and current_user.may_act %}}"
-    + _LINK.replace("NAME", page.name).replace("TAB", page.tab)
-    + "{% end %}"
-    for page in _PAGES
-    if page.tab
-)
-_LOCAL_TIME: Final = """<li class="nav-item d-flex"><label class="nav-link align-self-center" hidden>
-  <input type="checkbox" id="local-time"> Local time</label></li>"""
-#: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
-_EDITS: Final = (
-    (
-        "base.html",
-        "</head>",
-        f'{{% block head %}}{{% end %}}<link rel="stylesheet" href="/kit/kit.css?v={STARTED}"></head>',
-    ),
-    # The kit's pages leave out these scripts, which would look for Flower's tables at the same URLs.
-    (
-        "base.html",
-        r"(?s)<script[^>]*jquery.*flower\.js.*?</script>",
-        r"{% block flower_scripts %}\g<0>{% end %}",
-    ),
-    ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
-    ("navbar.html", "(?=<li )", _LINK.replace("NAME", HomePage.name).replace("TAB", "Overview")),
-    ("navbar.html", r'"https://flower.readthedocs.io/"([^>]*)Flower documentation', r'"/guide"\1Guide'),
-    ("navbar.html", "</ul>", f"{_TABS}</ul>"),
-    ("navbar.html", '(?=<li class="nav-item dropdown")', _LOCAL_TIME),
-)
 
 
 def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
@@ -101,8 +68,8 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    settings = flower.urls.settings
-    settings["template_loader"] = template.DictLoader(edited_templates(Path(settings["template_path"])))
+    tabs = [page for page in _PAGES if page.tab and "(" not in page.path]
+    flower.urls.settings.update(template_path=str(Path(__file__).parent / "templates"), tabs=tabs)
     site = Site(retry_file, broker_api, broker_ca)
     site.journal.open()
     site.recorder = recording.start(site.folder / "recorder.json")
@@ -110,17 +77,6 @@ def install(*, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
     site.watch()
     known = logins.Logins(**json.loads((site.folder / logins.FILE).read_bytes()))
     flower.urls.handlers[:] = [access.guarded(route, known, site) for route in routes(site)]
-
-
-def edited_templates(folder: Path) -> dict[str, str]:
-    """Return the kit's templates, and Flower's from ``folder`` with the kit's edits, by name."""
-    paths = [*folder.glob("*.html"), *Path(__file__).parent.glob("templates/*.html")]
-    templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
-    for name, pattern, replacement in _EDITS:
-        templates[name], matches = re.subn(pattern, replacement, templates[name], count=1)
-        if not matches:
-            logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
-    return templates
 
 
 def routes(site: Site) -> list[URLSpec]:

@@ -22,7 +22,6 @@ from tornado import web
 from clusterkit.runtime.contract.actions import Outcome, Result
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor.flower.page import Page, explained
-from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
     from clusterkit.runtime.contract.actions import Entry
@@ -116,6 +115,11 @@ class ActionPage(Page):
         """Return whether the message of an action that has ended is still true. This runs in a thread."""
         return True
 
+    @property
+    def destination(self) -> tuple[str, str]:
+        """The name and the URL of the page that follows the confirmation."""
+        return self.name, str(self.request.uri)
+
     @web.authenticated
     async def post(self, *path: str) -> None:
         """Ask for confirmation of an action, or carry out a confirmed one, once even after a double click."""
@@ -135,8 +139,13 @@ class ActionPage(Page):
         deadline = time.monotonic() + page.action_timeout
         while thread.is_alive() and time.monotonic() < deadline:  # noqa: ASYNC110 - a thread has no event
             await asyncio.sleep(_POLL_INTERVAL)
-        self.set_cookie(self._cookie, entry.id, httponly=True, samesite="Lax")
-        self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
+        name, url = self.destination
+        # The path keeps the message of one task from the page of another.
+        path_of_page = url.partition("?")[0]
+        self.set_cookie(
+            f"action-{name}", entry.id, path=path_of_page, expires_days=1, httponly=True, samesite="Lax"
+        )
+        self.redirect(url, status=HTTPStatus.SEE_OTHER)
 
     async def _ask_to_confirm(self, action: Action, token: str) -> None:
         fields = [
@@ -170,20 +179,16 @@ class ActionPage(Page):
         except RedisError as error:
             raise ClusterUnreachableError(explained(error)) from error
 
-    @property
-    def _cookie(self) -> str:
-        return f"action-{self.name}"
-
     async def _values(self, *path: str) -> dict[str, Any]:
         is_json = self.get_query_argument("format", "") == "json"
         # First, so that the page is no older than its message.
-        message = None if is_json else await asyncio.to_thread(self._message, *path)
+        message = None if is_json else await asyncio.to_thread(self._message)
         values = await super()._values(*path)
         return values | {"message": message, "is_busy": not message.entry.outcome} if message else values
 
-    def _message(self, *path: str) -> Message | None:
-        entry = self.site.journal.get(self.get_cookie(self._cookie, ""))
-        if not entry or entry.who != self.who or not set(map(readable, path)) <= set(entry.words):
+    def _message(self) -> Message | None:
+        entry = self.site.journal.get(self.get_cookie(f"action-{self.name}", ""))
+        if not entry or entry.who != self.who:
             return None
         if not entry.outcome:
             pages = (known.page for known in tuple(_confirmed.values()) if known.entry.id == entry.id)

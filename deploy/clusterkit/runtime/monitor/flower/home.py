@@ -12,8 +12,8 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor.catalogue import Severity
-from clusterkit.runtime.monitor.durations import duration, run_time
-from clusterkit.runtime.monitor.flower import timeline
+from clusterkit.runtime.monitor.durations import duration
+from clusterkit.runtime.monitor.flower import timeline, trends
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.flower.site import WATCH_INTERVAL
@@ -41,7 +41,7 @@ _lock: Final = threading.Lock()
 class HomePage(Page):
     """Serves the page. The query arguments `period`, `name` and `queue` select the history."""
 
-    name, path, is_live = "main", "/", True
+    name, path, tab, is_live = "main", "/", "Overview", True
 
     async def contents(self, *_: str) -> dict[str, object]:
         """Return the present state and the history. Either is shown even if the other cannot be read."""
@@ -78,7 +78,8 @@ class HomePage(Page):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
         with contextlib.suppress(HistoryError):  # it is shown in place of the charts
             counts["failed"] = HISTORY.count(Filter(state="FAILURE"), _MOST_COUNTED)
-        return {"counts": counts, "queue_rows": queues}
+        recent = self.site.cached(trends.Trends(tuple(self.site.file.queues)), trends.FRESH)
+        return {"counts": counts, "queue_rows": queues, "trends": recent}
 
     def _events(self, since: float) -> list[timeline.Row]:
         events = [*timeline.of_incidents(self.site.incidents.since(since))]
@@ -87,11 +88,9 @@ class HomePage(Page):
         return events
 
     def get_template_namespace(self) -> dict[str, Any]:
-        """Add the functions that format durations."""
+        """Add what only this page's template needs."""
         return super().get_template_namespace() | {
             "periods": summary.PERIODS,
-            "duration": duration,
-            "seconds": run_time,
             "lasted": _lasted,
             "most_counted": _MOST_COUNTED,
         }

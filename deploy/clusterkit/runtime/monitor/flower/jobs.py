@@ -1,10 +1,13 @@
-"""Retries or drops the messages of failed tasks in the background.
+"""Retries, drops or restores the messages of failed tasks in the background.
 
 The history says which tasks are meant. Only a job reads the queues, to find the messages of those tasks.
 
 AMQP cannot read part of a queue, and a read excludes other readers and counts as a delivery of each message.
 A confirmation fixes its tasks in Flower's memory, since their ids may not fit in a form. It keeps the time at
 which each failed message was sent, so a task that was retried meanwhile and has failed again stays.
+
+A restore sends a dropped message to its task's queue, because Flower may not publish to the queues of
+failures.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import time
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
@@ -34,14 +37,14 @@ from clusterkit.runtime.monitor.queues.messages import Publisher, SoleReader, ch
 from clusterkit.runtime.monitor.queues.replay import Destination, Replayed, Results
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from celery import Celery
     from kombu import Connection
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
     from clusterkit.runtime.monitor.history.queries import Kept
-    from clusterkit.runtime.monitor.queues.messages import Reader
+    from clusterkit.runtime.monitor.queues.messages import Message, Reader
     from clusterkit.runtime.monitor.queues.replay import OnTask
 
 logger = logging.getLogger(__name__)
@@ -54,6 +57,13 @@ _LISTED: Final = 50
 _acting: Final = threading.Lock()
 
 
+class _File:
+    """Stands in for the `Reader` of a restore. A file of dropped messages is never changed."""
+
+    def remove(self, message: Message) -> None:
+        """Keep the message."""
+
+
 @dataclass(eq=False)
 class Job:
     """A retry or drop of ``tasks``, which are keyed by id, and its progress."""
@@ -64,6 +74,8 @@ class Job:
     """Flower's state folder, which is its working directory."""
     subject: str = ""
     """Names the tasks in the job's message."""
+    is_restore: bool = False
+    """Whether this retry reads the files of dropped messages, and not the broker."""
     on_task: OnTask = lambda *_: None
     seen: set[str] = field(default_factory=set)
     removed: dict[str, str] = field(default_factory=dict)
@@ -75,6 +87,11 @@ class Job:
     error: ClusterkitError | None = None
     ended: float = 0.0
 
+    @property
+    def verb(self) -> str:
+        """The action, as the audit log names it."""
+        return "restore" if self.is_restore else "retry" if self.is_retry else "drop"
+
     def run(self, app: Celery, file: ClusterFile, query: Callable[[str], Any]) -> None:
         """Carry out this job after all earlier jobs. A message is removed once its copy is safe.
 
@@ -83,7 +100,9 @@ class Job:
         sources = {DEAD if task.is_dead else FAILURES for task in self.tasks.values()}
         try:
             with _acting, Results(file, self.warnings.append) as results:
-                for source in sources:
+                if self.is_restore:
+                    self._restore(app, file, results)
+                for source in () if self.is_restore else sources:
                     size = check_delivery_limit(query, file.vhost, source.queue)
                     self._read(source, size, app, file, results)
         except ClusterkitError as error:
@@ -104,16 +123,34 @@ class Job:
             if not self.is_retry:
                 self._drop(reader, source, file)
                 return
-            publisher, destination = (
-                Publisher(publishing, file),
-                Destination(results.deployed_tasks(), file.queues),
-            )
-            for dead in self._selected(reader):
-                self._note(dead, results.replay(dead, destination, publisher, reader, self.done))
+            self._replay(self._selected(reader.messages(reader.ready)), reader, publishing, file, results)
+
+    def _restore(self, app: Celery, file: ClusterFile, results: Results) -> None:
+        def letters() -> Iterator[DeadLetter]:
+            for path in sorted((self.state / dump_file.DROPPED).glob("*.jsonl"), reverse=True):
+                if len(self.seen) < len(self.tasks):
+                    selected = self._selected(dump_file.messages(path))
+                    yield from (dead for dead in selected if dead.id not in self.seen)
+
+        with connected(app, file) as publishing:
+            self._replay(letters(), cast("Reader", _File()), publishing, file, results)
+
+    def _replay(
+        self,
+        letters: Iterable[DeadLetter],
+        reader: Reader,
+        connection: Connection,
+        file: ClusterFile,
+        results: Results,
+    ) -> None:
+        publisher = Publisher(connection, file)
+        destination = Destination(results.deployed_tasks(), file.queues)
+        for dead in letters:
+            self._note(dead, results.replay(dead, destination, publisher, reader, self.done))
 
     def _drop(self, reader: Reader, source: Source, file: ClusterFile) -> None:
         """Move the selected messages to a new file."""
-        selected = (dead.message for dead in self._selected(reader))
+        selected = (dead.message for dead in self._selected(reader.messages(reader.ready)))
         if first := next(selected, None):
             path = dump_file.new_drop(self.state)
             with dump_file.Writer(path, file.cluster, source.queue) as writer:
@@ -127,8 +164,8 @@ class Job:
         self.seen.add(dead.id)
         self.on_task(dead.id, outcome)
 
-    def _selected(self, reader: Reader) -> Iterator[DeadLetter]:
-        for message in reader.messages(reader.ready):
+    def _selected(self, messages: Iterable[Message]) -> Iterator[DeadLetter]:
+        for message in messages:
             if not threading.main_thread().is_alive():  # Flower waits for this thread
                 raise ClusterkitError("Flower is stopping")
             # Parsing takes most of a read's time. Only message protocol 1 has the id in the body.
@@ -142,13 +179,17 @@ class Job:
         if dead.id not in self.tasks:
             return False
         confirmed, sent = self.tasks[dead.id].sent, number(dead.message.headers.get(SENT))
-        return not confirmed or not sent or sent <= confirmed + _ROUNDING
+        if not confirmed or not sent:
+            return True
+        # A file also has the messages of earlier drops, which may have been restored since.
+        return abs(sent - confirmed) <= _ROUNDING if self.is_restore else sent <= confirmed + _ROUNDING
 
     def summary(self) -> str:
         """Return a sentence about the progress. Any thread may call this."""
         seen = len(self.seen)
         sent = min(sum(dict(self.done.queues).values()), seen)  # a task can have two messages
         done = f"Retried {sent:,}" if self.is_retry else f"Dropped {seen:,}"
+        done = f"Restored {sent:,}" if self.is_restore else done
         return f"{done} of {len(self.tasks):,}: {self.subject}."
 
     def result(self) -> Result:
@@ -157,7 +198,13 @@ class Job:
             failure = Result.of_error(self.error)
             return failure._replace(message=f"{self.summary()} {failure.message}")
         missing = 0 if self.error else len(self.tasks) - len(self.seen)
-        outcome, message, _ = self.done.result(self.summary(), missing)
+        outcome, message, _ = self.done.result(self.summary(), 0 if self.is_restore else missing)
+        if self.is_restore and missing:
+            outcome = Outcome.PARTLY if self.done.number else Outcome.REFUSED
+            message += (
+                f" {missing:,} were not dropped on this monitor. The drop's audit entry names their file, for"
+                " clusterkit queue load."
+            )
         if self.seen and not self.is_retry:
             outcome = Outcome.of_parts([outcome, Outcome.DONE])
         host = socket.gethostname()

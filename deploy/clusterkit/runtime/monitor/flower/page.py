@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from html import escape
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlencode
 
 from flower.views import BaseHandler
@@ -13,21 +14,20 @@ from redis.exceptions import RedisError
 from tornado import web
 
 from clusterkit.runtime.contract.attempts import word
-from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.monitor import task_info
 from clusterkit.runtime.monitor.catalogue import activity
 from clusterkit.runtime.monitor.catalogue.model import Area
+from clusterkit.runtime.monitor.durations import duration, run_time
 from clusterkit.runtime.monitor.flower import elements
 from clusterkit.runtime.monitor.flower.site import problems_of
 from clusterkit.runtime.monitor.queues.dead_message import readable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from clusterkit.runtime.monitor.catalogue import Finding
     from clusterkit.runtime.monitor.flower.site import Site
-
-#: Makes browsers load the style sheet and the script again after an upgrade.
-STARTED: Final = int(time.time())
 
 
 class Page(BaseHandler):
@@ -42,6 +42,7 @@ class Page(BaseHandler):
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
     findings: Sequence[Finding] = ()
     """The catalogue's findings, of which the banner lists the problems."""
+    _error_status = HTTPStatus.SERVICE_UNAVAILABLE
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
@@ -91,6 +92,24 @@ class Page(BaseHandler):
         is_of_queue = finding.entry.area is Area.QUEUES and finding.subject in self.site.file.queues
         return self.tasks_url(queue=finding.subject) if is_of_queue else ""
 
+    def heading(self, key: str, label: str, classes: str = "") -> str:
+        """Return the heading of a column, which sorts the rows by ``key``: see `ordered`."""
+        order = {key: "ascending", f"-{key}": "descending"}.get(self.get_query_argument("sort", ""))
+        is_descending = order == "ascending" if order else "number" in classes
+        state = f' aria-sort="{order}"' if order else ""
+        link = f'<a href="?sort={"-" if is_descending else ""}{key}">{escape(label)}</a>'
+        return f'<th class="{classes}"{state}>{link}</th>'
+
+    def ordered(self, rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Return ``rows`` in the order of the parameter `sort`: a key, or `-` and a key. Unknown is last."""
+        chosen = self.get_query_argument("sort", "")
+        key = chosen.removeprefix("-")
+        known: list[Mapping[str, Any]] = []
+        unknown: list[Mapping[str, Any]] = []
+        for row in rows:
+            (known if isinstance(row.get(key), (str, int, float)) else unknown).append(row)
+        return sorted(known, key=lambda row: row[key], reverse=chosen != key) + unknown
+
     def _release_link(self, name: str, url: str = "", commit: str = "") -> str:
         commit = commit or self._commits.get(name, "")
         return elements.release(name, url or self.tasks_url(release=name), commit)
@@ -100,13 +119,23 @@ class Page(BaseHandler):
         return {
             **super().get_template_namespace(),
             "may_act": self.may_act,
-            "asset": lambda name: f"{self.reverse_url('kit', name)}?v={STARTED}",
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "tasks_url": self.tasks_url,
             "text": readable,
             "word": lambda state: readable(word(state)),
+            "sign": task_info.sign,
+            "duration": duration,
+            "run_time": run_time,
+            "heading": self.heading,
             "when": elements.when,
             "exact": elements.exact,
+            "badge": elements.badge,
+            "state": elements.state,
+            "cut": elements.cut,
+            "arguments": elements.arguments,
+            "call": elements.call,
+            "bar": elements.bar,
+            "sparkline": elements.sparkline,
             "release_link": self._release_link,
             "sentence": elements.sentence,
             "advice": elements.advice,
@@ -133,7 +162,7 @@ class Page(BaseHandler):
 
     def _show(self, values: dict[str, Any], error: str) -> None:
         if "unavailable" in values:
-            self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
+            self.set_status(self._error_status)
         template = "page.html" if "unavailable" in values else f"{self.name}.html"
         self.render(template, **values | {"error": error})
 
@@ -145,6 +174,8 @@ class Page(BaseHandler):
             self._commits = await asyncio.to_thread(self.site.cached, self.site.commits)
             return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:
+            if isinstance(error, BadInputError):
+                self._error_status = HTTPStatus.BAD_REQUEST
             return values | {"unavailable": explained(error)}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from clusterkit.runtime.monitor.flower import trends
 from clusterkit.runtime.monitor.flower.controls import PauseForm
 
 
@@ -14,5 +15,7 @@ class QueuesPage(PauseForm):
     name, path, tab, is_live = "queues", "/queues", "Queues", True
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return `queue_overview.read`."""
-        return await asyncio.to_thread(self.site.cached, self.site.queues)
+        """Return `queue_overview.read`, and the queues' `trends`."""
+        overview = await asyncio.to_thread(self.site.cached, self.site.queues)
+        read = trends.Trends(tuple(self.site.file.queues))
+        return overview | {"trends": await asyncio.to_thread(self.site.cached, read, trends.FRESH)}

@@ -15,7 +15,7 @@ from clusterkit.runtime.monitor.queues import running
 class StackPage(Page):
     """Shows `running.stack`. With the query `sample`, it first samples the task for ``seconds``."""
 
-    name, path, seconds = "stack", "/stack/(.+)", 10
+    name, path, tab, seconds = "stack", "/stack/(.+)", "Tasks", 10
     is_restricted = True  # a viewer may not give workers any work
     stack_text = staticmethod(stack_text)
 

@@ -15,7 +15,7 @@ from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import task_ids, task_info
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.monitor.flower import jobs
+from clusterkit.runtime.monitor.flower import elements, jobs
 from clusterkit.runtime.monitor.flower.actions import TONES, Action, ActionPage
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history.acts import Reporter
@@ -35,12 +35,14 @@ if TYPE_CHECKING:
 LISTED: Final = 50
 #: Seconds to wait until the history has an action, so that the lists agree with its message.
 _RECORDING: Final = 5.0
+#: Percent of a timeline that keeps a short run visible.
+_THINNEST: Final = 0.8
 
 
 class TaskView(ActionPage):
     """A page that shows tasks of the history, and revokes them."""
 
-    sign, tones = staticmethod(task_info.sign), TONES
+    tab, tones = "Tasks", TONES
     _step = ""
 
     @staticmethod
@@ -59,7 +61,9 @@ class TaskView(ActionPage):
             for task in HISTORY.tasks(ids):
                 names.add(task.name)
                 if task.id in lines:
-                    lines[task.id] = f"{task.name} {task_info.arguments(task.args, task.kwargs)} {task.id}"
+                    lines[task.id] = (
+                        f"{task.name}({elements.arguments(task.args, task.kwargs)[:200]}) {task.id}"
+                    )
         named = list_names(sorted(filter(None, names)))
         if len(ids) == 1:
             return f"{named or 'Task'} {task_ids.shorten(ids[0])}", tuple(lines.values())
@@ -105,6 +109,27 @@ class TaskPage(TaskView):
 
     name, path, is_live = "task", "/task/(.+)", True
     action_timeout = 5.0  # a terminate can take longer
+
+    @staticmethod
+    def timeline(task: Description) -> list[list[tuple[str, float, float]]]:
+        """Return the segments of each attempt's bar, on one scale: its wait, and then its run."""
+        rows, end = [], 0.0
+        for attempt in task["attempts"]:
+            moment = attempt["started"] or attempt["ended"]
+            wait, run = attempt["wait"] or 0, attempt["seconds"] or 0
+            started = datetime.fromisoformat(moment).timestamp() if moment else time.time()
+            if attempt["state"] == task["state"] == State.STARTED:
+                run = max(time.time() - started, 0)
+            # These times are whole seconds, so a retry can seem to begin before the end of its cause.
+            begin = max(started - wait, end)
+            end = begin + wait + run
+            rows.append([("dim", begin, wait), (task_info.sign(attempt["state"])[1], begin + wait, run)])
+        first = rows[0][0][1] if rows else 0
+        scale = (100 - _THINNEST) / (end - first or 1)
+        return [
+            [(colour, (start - first) * scale, seconds * scale + _THINNEST) for colour, start, seconds in row]
+            for row in rows
+        ]
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the description of the task. A shortened id redirects to the whole id."""

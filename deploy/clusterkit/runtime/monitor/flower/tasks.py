@@ -23,21 +23,22 @@ from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.jobs import Job, lengths
 from clusterkit.runtime.monitor.flower.task import LISTED, TaskView
 from clusterkit.runtime.monitor.history import results
-from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
+from clusterkit.runtime.monitor.history.queries import Filter, HistoryError, Kept
 from clusterkit.runtime.monitor.queues import chord_outlook
 from clusterkit.runtime.monitor.queues.dead_message import Selection
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.util.plurals import counted
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from celery import Celery
 
     from clusterkit.runtime.contract import job_records
     from clusterkit.runtime.contract.actions import Entry, Result
     from clusterkit.runtime.contract.cluster_file import ClusterFile
-    from clusterkit.runtime.contract.task_listing import Gap, Listing
+    from clusterkit.runtime.contract.task_listing import Gap, ListedTask, Listing
     from clusterkit.runtime.monitor.history.acts import Reporter
-    from clusterkit.runtime.monitor.history.queries import Kept
 
 #: A key of `tasks.VIEWS` -> the name of its view.
 _VIEWS: Final = {
@@ -71,8 +72,8 @@ _PAGE_SIZE: Final = 50
 _MAX_LISTED: Final = 1_000
 #: The most tasks that are counted in the open view or confirmed at once, and counted in another view.
 _MAX_COUNTED, _MAX_IN_VIEW = 100_000, 10_000
-#: The error groups on the page and in a confirmation.
-_GROUPS: Final = 20
+#: The error groups in a confirmation, and on the page until the reader asks for up to the second number.
+_GROUPS, _MAX_GROUPS = 20, 1_001
 #: The chords that are looked up for a confirmation.
 _MAX_CHORDS: Final = 1_000
 #: The latest actions that wait for their confirmation, by the form's field `job`, and how many are kept.
@@ -81,20 +82,22 @@ _MAX_ASKED: Final = 10
 _MORE: Final = "More tasks match; repeat this for the rest."
 _EFFECTS: Final = {
     "retry": "Each is sent to its queue once.",
-    "drop": "Their messages are moved to a file on this host, from which clusterkit queue load can restore"
-    " them.",
+    "drop": "Their messages are moved to a file on this host, from which they can be restored.",
+    "restore": "Each is read from the file of its drop on this host, and sent to its queue once.",
 }
 
 
 class TasksPage(TaskView):
-    """Searches the history, and revokes, retries or drops tasks.
+    """Searches the history, and revokes, terminates, retries, drops or restores tasks.
 
     The pressed button is named after the action. Its value is a task's id, or empty for the checked tasks.
     With the field `all`, it applies to all matches, or a retry or drop to those of the cause `group`.
+    The parameter `back` is the id of the task to whose page the action returns.
     """
 
     name, path, is_live = "tasks", "/tasks", True
     views, main_views, linked, most_counted = _VIEWS, _MAIN_VIEWS, _LINKED, _MAX_IN_VIEW
+    first_groups, most_groups = _GROUPS, _MAX_GROUPS
     _job: Job | revoking.Target | None = None
 
     @property
@@ -117,6 +120,24 @@ class TasksPage(TaskView):
     @property
     def _is_whole_job(self) -> bool:
         return [name for name, value in self.filters.items() if value] == ["job"]
+
+    @property
+    def destination(self) -> tuple[str, str]:
+        """The page of the task `back`, or else this page."""
+        task_id = self.get_query_argument("back", "", strip=False)
+        return ("task", self.reverse_url("task", task_id)) if task_id else super().destination
+
+    @staticmethod
+    def offers(task: ListedTask) -> tuple[str, ...]:
+        """Return the actions that apply to a task. Its row has a button for the first."""
+        applies = {
+            "terminate": task["state"] == State.STARTED,
+            "revoke": task["is_revocable"],
+            "retry": task["is_retryable"],
+            "drop": task["is_droppable"],
+            "restore": task["label"] == "DROPPED",
+        }
+        return tuple(verb for verb, is_offered in applies.items() if is_offered)
 
     def link(self, **changes: object) -> str:
         """Return the URL of this page with changed filters."""
@@ -164,7 +185,7 @@ class TasksPage(TaskView):
         names = "failed_since", "failed_until"
         failed = Selection().between(filters["failed_since"], filters["failed_until"], names)
         return Filter(
-            text=filters["search"],
+            text=_as_recorded(filters["search"]),
             name=filters["name"],
             queue=filters["queue"],
             state=filters["state"],
@@ -211,7 +232,7 @@ class TasksPage(TaskView):
             broker = self.site.cached(_InBroker(self.capp, self.site.admin_file))
         return {
             "counts": counts,
-            "groups": HISTORY.error_groups(wanted, _GROUPS),
+            "groups": HISTORY.error_groups(wanted, _MAX_GROUPS),
             "retryable": HISTORY.count(replace(wanted, state="FAILURE", kept=True), _MAX_COUNTED),
             "broker": broker,
             "unkept": self._unkept(),
@@ -282,7 +303,7 @@ class TasksPage(TaskView):
         if not is_comparable or total in {count, _MAX_COUNTED}:
             return summary
         if total < count:
-            return f"{summary} Its count is a few seconds old, and includes retries and unannounced tasks."
+            return f"{summary} Its count is seconds old, and includes retries, revoked and unannounced tasks."
         return f"{summary} Its count is a few seconds old, and omits tasks that were purged or moved."
 
     def _in_broker(self, queue: str, *, is_delayed: bool) -> int | None:
@@ -300,11 +321,15 @@ class TasksPage(TaskView):
         return [task_id] if task_id else list(self.get_body_arguments(checkbox, strip=False))
 
     def selected(self, *_: str) -> list[str]:
-        """Return the ids of the tasks to revoke."""
-        return self._pressed("revoke", "id")
+        """Return the ids of the tasks to revoke or terminate."""
+        return self._pressed(self._stop_verb, "id")
+
+    @property
+    def _stop_verb(self) -> str:
+        return "terminate" if "terminate" in self.request.body_arguments else "revoke"
 
     async def action(self, *_: str) -> Action:
-        """Describe the revoke, retry or drop, and its tasks."""
+        """Describe the action and its tasks."""
         verb = next((verb for verb in _EFFECTS if verb in self.request.body_arguments), "")
         if not verb and "revoke" in self.request.body_arguments and self.get_body_argument("all", ""):
             verb = "revoke"
@@ -317,20 +342,19 @@ class TasksPage(TaskView):
             self.action_timeout = 2.0  # the page shows the job's progress
             if isinstance(self._job, revoking.Target):
                 return Action("revoke", ("task", "revoke", *self._job.words), subject=self._job.subject)
-            return Action(
-                "retry" if self._job.is_retry else "drop", ("failed", verb), subject=self._job.subject
-            )
+            return Action(self._job.verb, ("failed", self._job.verb), subject=self._job.subject)
         if verb:
             try:
-                ask = self._ask_to_revoke if verb == "revoke" else functools.partial(self._ask, verb)
-                return await asyncio.to_thread(ask)
+                asks = {"revoke": self._ask_to_revoke, "restore": self._ask_to_restore}
+                return await asyncio.to_thread(asks.get(verb) or functools.partial(self._ask, verb))
             except HistoryError as error:
-                command = "task revoke with IDs or --job" if verb == "revoke" else f"failed {verb}"
+                commands = {"revoke": "task revoke with IDs or --job", "restore": "queue load"}
+                command = commands.get(verb, f"failed {verb}")
                 raise ClusterkitError(str(error), next_step=f"use clusterkit {command}") from error
         ids = self.selected()
         if not ids:
             raise BadInputError("no unfinished task is selected", next_step="check the tasks to revoke")
-        return await asyncio.to_thread(self.revocation, ids)
+        return await asyncio.to_thread(self.revocation, ids, self._stop_verb)
 
     def _ask_to_revoke(self) -> Action:
         """Describe a revoke of all matches, and fix its tasks, so that it leaves later ones alone."""
@@ -352,6 +376,20 @@ class TasksPage(TaskView):
             raise BadInputError("no unfinished task matches now", next_step="change the filters")
         question, detail = f"Revoke {counted(count, 'task')}?", " ".join([revoking.EFFECT, *details])
         return Action("revoke", ("task", "revoke"), question, detail, fields=_keep(target), items=items)
+
+    def _ask_to_restore(self) -> Action:
+        """Describe the restore of dropped tasks, and fix those tasks."""
+        if self.get_body_argument("all", ""):
+            ids = HISTORY.ids(replace(self._filter(), state="DROPPED"), _MAX_LISTED)
+        else:
+            ids = self._pressed("restore", "failed")
+        if not (tasks := _dropped(ids)):
+            raise BadInputError("none of these tasks is dropped now", next_step="open the view Dropped")
+        subject, items = self.identify(list(tasks))
+        detail = f"{_EFFECTS['restore']} {_MORE}" if len(ids) == _MAX_LISTED else _EFFECTS["restore"]
+        fields = _keep(Job(is_retry=True, tasks=tasks, subject=subject, is_restore=True))
+        question = f"Restore {counted(len(tasks), 'dropped task')}?"
+        return Action("restore", ("failed", "restore"), question, detail, fields=fields, items=items)
 
     def _ask(self, verb: str) -> Action:
         """Describe a retry or drop, and fix its tasks, so that it leaves later failures alone."""
@@ -400,6 +438,10 @@ class TasksPage(TaskView):
             return self.revoke(entry, job)
 
         def run(reporter: Reporter) -> Result:
+            if job.is_restore and _dropped(job.tasks) != job.tasks:  # the file still has their messages
+                raise BadInputError(
+                    "nothing was restored, because a task is no longer dropped", next_step="select them again"
+                )
             job.on_task = reporter.add
             job.run(self.capp, self.site.admin_file, self.site.broker.query)
             return job.result()
@@ -431,6 +473,18 @@ class _InBroker:
             return None
         listed = HISTORY.count(Filter(state="FAILURE", kept=True), sum(kept))
         return *kept, sum(kept) - listed
+
+
+def _as_recorded(search: str) -> str:
+    """Return a UUID in capitals as Celery writes it, unless a task has that very id."""
+    is_capitals = re.fullmatch("[0-9A-F]{8}(-[0-9A-F]{4}){3}-[0-9A-F]{12}", search)
+    return search.lower() if is_capitals and not HISTORY.task(search) else search
+
+
+def _dropped(ids: Iterable[str]) -> dict[str, Kept]:
+    """Return those of the tasks that are dropped now."""
+    last = {task.id: task.attempts[-1] for task in HISTORY.tasks(ids) if task.closure == "DROPPED"}
+    return {task_id: Kept(attempt.sent, attempt.dead) for task_id, attempt in last.items()}
 
 
 def _gaps(wanted: Filter) -> list[Gap]:

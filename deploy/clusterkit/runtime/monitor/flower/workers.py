@@ -44,7 +44,7 @@ _OUTCOMES: Final = ("succeeded", "failed", "retried")
 class WorkersPage(Page, WorkersView):
     """Serves the list. With `json=1`, Flower's own handler answers."""
 
-    name, path, is_live = "workers", "/workers", True
+    name, path, tab, is_live = "workers", "/workers", "Workers", True
     colours = STATES
 
     async def get(self, *_: str) -> None:
@@ -59,7 +59,7 @@ class WorkersPage(Page, WorkersView):
 class WorkerPage(Page):
     """Shows one node. It replaces Flower's page, whose controls change a node behind the inventory's back."""
 
-    name, path, is_live = "worker", "/worker/(.+)", True
+    name, path, tab, is_live = "worker", "/worker/(.+)", "Workers", True
     colours = STATES
 
     async def contents(self, *path: str) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def nodes(
         report = live.get(worker)
         process = {"worker": worker, "state": "Online", **_details(report)}
         if report and heartbeats.is_silent(worker, report):
-            process |= {"state": "No heartbeat", "running": ""}
+            process |= {"state": "No heartbeat", "running": None}
         elif report and not report.queues:
             process["state"] = "Not consuming"
         elif not heartbeats.heard.get(worker):
@@ -150,7 +150,9 @@ def _details(report: Report | None) -> dict[str, Any]:
         "restarts": report.restarts,
         "host": report.host,
         "queues": ", ".join(report.queues),
-        "running": f"{report.busy:,} of {report.slots:,}",
-        "load": f"{report.host['load']:.2f}" if report.host else "",
-        **{outcome: f"{sum(getattr(counts, outcome) for counts in tasks):,}" for outcome in _OUTCOMES},
+        "running": report.busy,
+        "slots": report.slots,
+        "uptime": max(round(time.time() - report.started), 0) if report.started else None,
+        "load": report.host["load"] if report.host else None,
+        **{outcome: sum(getattr(counts, outcome) for counts in tasks) for outcome in _OUTCOMES},
     }

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
+    from clusterkit.runtime.contract.attempts import Link
     from clusterkit.runtime.monitor.history.tasks import Task
     from clusterkit.runtime.monitor.history.waiting import Oldest
 
@@ -286,6 +287,14 @@ class History:
         """Return the first task whose `links` have this later step of a workflow, or None."""
         word = schema.id_word(text(step_id), kind)
         return next(iter(self._select(f"SELECT tasks.* FROM {_LINKED} LIMIT 1", word=word)), None)
+
+    def upstream(self, step: Link, group_id: str, limit: int) -> list[Task]:
+        """Return tasks with this later ``step`` that are not direct members of a group, failures first."""
+        where = f"{_LINKED} AND json_extract(links, '$[0][1]') != :group_id"
+        order = f"NOT {schema.among([State.FAILURE, State.REVOKED])}, {schema.among([State.SUCCESS])}"
+        numbers = f"SELECT number FROM {where} ORDER BY {order} LIMIT :limit"
+        query = f"SELECT * FROM tasks WHERE number IN ({numbers}) ORDER BY {order}"
+        return self._select(query, word=schema.id_word(step.id, step.kind), group_id=group_id, limit=limit)
 
     def members(self, kind: str, group_id: str, limit: int = 100) -> list[Task]:
         """Return the members of a "group" or "chord" by position: failures first, and successes last."""

@@ -18,13 +18,13 @@ from typing import IO, TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.monitor.queues.messages import batches
+from clusterkit.runtime.monitor.queues.messages import Message, batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-    from clusterkit.runtime.monitor.queues.messages import Message, Reader
+    from clusterkit.runtime.monitor.queues.messages import Reader
 
 #: The header's `format` is this, a space and the version.
 KIND: Final = "clusterkit messages"
@@ -32,6 +32,9 @@ FORMAT: Final = f"{KIND} {formats.DUMP.version}"
 CHECKSUM, MESSAGES = "sha256", "messages"
 #: The folder for dropped messages, in the state of the command or of Flower.
 DROPPED: Final = "dropped"
+USE_INTACT: Final = (
+    "use an unmodified copy of the file that clusterkit queue dump or clusterkit failed drop wrote"
+)
 #: The number of messages to write to a file before acknowledging them.
 _SYNC_EVERY: Final = 500
 
@@ -133,6 +136,53 @@ class Writer:
     def _write(self, line: dict[str, Any]) -> None:
         with writing(self._path):
             self._file.write(json.dumps({**line, CHECKSUM: checksum_of(line)}) + "\n")
+
+
+def messages(path: Path) -> Iterator[Message]:
+    """Yield the messages in a dump file one at a time. Raise `BadInputError` at a corrupt line."""
+    for number, line in lines(path):
+        if number > 1 and MESSAGES not in line:
+            yield Message(
+                base64.b64decode(line["body"]),
+                from_json(line["properties"]),
+                from_json(line["headers"]),
+                line["exchange"],
+                line["routing_key"],
+            )
+
+
+def lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield the number and the verified contents of each whole line. Raise `BadInputError`."""
+    try:
+        with path.open(encoding="utf-8", errors="replace") as file:
+            for number, text in enumerate(file, 1):
+                if not text.endswith("\n"):
+                    return  # the writer was killed mid-line, so this message is still in its queue
+                if number == 1:  # before the checksum, which a later format may compute differently
+                    _check_version(text, path)
+                yield number, _parse(text, f"{path}, line {number}")
+    except OSError as error:
+        raise BadInputError(
+            f"cannot read {path}: {error.strerror}", next_step="check the path and the file's permissions"
+        ) from error
+
+
+def _check_version(header: str, path: Path) -> None:
+    with contextlib.suppress(ValueError, LookupError, AttributeError, TypeError):  # `check` reports those
+        kind, _, version = json.loads(header)["format"].rpartition(" ")
+        if kind == KIND:
+            formats.DUMP.check(version, path)
+
+
+def _parse(text: str, where: str) -> dict[str, Any]:
+    try:
+        line = json.loads(text)
+        checksum = line.pop(CHECKSUM)
+    except (ValueError, KeyError, AttributeError, TypeError):
+        raise BadInputError(f"{where}: not a valid line of a message dump", next_step=USE_INTACT) from None
+    if checksum != checksum_of(line):
+        raise BadInputError(f"{where}: checksum mismatch; the file is corrupt", next_step=USE_INTACT)
+    return dict(line)
 
 
 def _flush(folder: Path) -> None:

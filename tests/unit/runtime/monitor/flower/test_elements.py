@@ -34,3 +34,25 @@ def test_a_release_has_the_subject_of_its_commit_as_text():
 def test_a_sentence_gets_a_capital_unless_it_begins_with_a_command() -> None:
     assert elements.sentence("try again") == "Try again."
     assert elements.sentence("clusterkit failed list --dead") == "clusterkit failed list --dead."
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "written"),
+    [
+        ("(199,)", "{'customer': 'cus_199'}", '199, customer="cus_199"'),
+        ("[[1, 2], (3,)]", "{}", "[1, 2], (3,)"),
+        ("()", "{'a': {'b': 1}, 'c': \"it's: {\", 'd': (1,)}", 'a={"b": 1}, c="it\'s: {", d=(1,)'),
+        ("", "{'not a name': 1, 'long': 'cut of", '"not a name": 1, long=\'cut of'),
+        ("hidden", "also hidden", "hidden, also hidden"),
+        ("", "", ""),
+    ],
+)
+def test_arguments_are_written_as_in_a_call(args: str, kwargs: str, written: str) -> None:
+    assert elements.arguments(args, kwargs) == written
+
+
+def test_the_text_of_a_call_a_badge_and_a_line_stays_text() -> None:
+    markup = '"><i>'
+    task = {"name": f"{markup}.{markup}", "args": markup, "kwargs": markup}
+    pieces = elements.call(task, markup), elements.state(markup), elements.cut(markup)
+    assert not [piece for piece in pieces if "<i>" in piece]

@@ -46,4 +46,4 @@ def test_a_node_has_one_row(
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_node_without_any_sign_of_life_runs_nothing(heard: dict[str, bool], pool: str) -> None:
     (row,) = nodes([OLD], {OLD: replace(SERVING, pool=pool)}, Heartbeats(heard, overdue=frozenset({OLD})))
-    assert (row["state"], row["running"]) == ("No heartbeat", "")
+    assert (row["state"], row["running"]) == ("No heartbeat", None)

@@ -1,5 +1,6 @@
 // Draws the charts of the Overview page with uPlot, from the `charts` of `monitor.history.summary.read`.
-const HEIGHT = 170;
+const HEIGHT = 150;
+const FONT = getComputedStyle(document.body).fontFamily;
 const count = (value) => value.toLocaleString("en");
 function seconds(value) {
   const [size, unit] = [[3600, "h"], [60, "min"], [1, "s"]].find(([size]) => value >= size) ?? [0.001, "ms"];
@@ -9,15 +10,15 @@ function seconds(value) {
 const DURATIONS = [1e-5, 1e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400, 604800, 6048000];
 // Each series has a field, a label and a colour. Counts are drawn as bars, and durations as lines.
 const CHARTS = {
-  throughput: {format: count, series: [["succeeded", "Succeeded", "success"]]},
-  failures: {format: count, series: [["failed", "Failed", "danger"], ["retried", "Retried", "warning"]]},
-  wait: {format: seconds, series: [["wait_median", "Median", "success"], ["wait_p95", "95th percentile", "warning"]]},
-  run: {format: seconds, series: [["run_median", "Median", "success"], ["run_p95", "95th percentile", "warning"]]},
-  backlog: {format: count, series: [["backlog", "Waiting", "warning"]]},
+  throughput: {format: count, series: [["succeeded", "Succeeded", "green-mark"]]},
+  failures: {format: count, series: [["failed", "Failed", "red-mark"], ["retried", "Retried", "yellow-mark"]]},
+  wait: {format: seconds, series: [["wait_median", "Median", "blue-mark"], ["wait_p95", "95th percentile", "yellow-mark"]]},
+  run: {format: seconds, series: [["run_median", "Median", "blue-mark"], ["run_p95", "95th percentile", "yellow-mark"]]},
+  backlog: {format: count, series: [["backlog", "Waiting", "yellow-mark"]]},
 };
 const plots = {};
 let data;
-const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--flower-${name}`);
+const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--${name}`);
 const inZone = (options) => (time) => new Date(time * 1000).toLocaleString("en-GB", {...options, timeZone: timeZone()});
 const day = inZone({weekday: "short", day: "2-digit"});
 const clock = inZone({timeStyle: "short"});
@@ -33,15 +34,15 @@ function drawMarks(plot) {
   const pixel = uPlot.pxRatio;
   const position = (time) => Math.max(plot.valToPos(time, "x", true), left);
   ctx.save();
-  Object.assign(ctx, {font: `${11 * pixel}px sans-serif`, textAlign: "left", textBaseline: "bottom"});
+  Object.assign(ctx, {font: `${11 * pixel}px ${FONT}`, textAlign: "left", textBaseline: "bottom"});
   for (const [since, until] of data.gaps.filter(([, until]) => until > plot.scales.x.min)) {
     const span = Math.max(position(until) - position(since), 2 * pixel);
-    ctx.fillStyle = "#8884";
+    ctx.fillStyle = "#8882";
     ctx.fillRect(position(since), top, span, height);
-    ctx.fillStyle = colour("text-muted");
+    ctx.fillStyle = colour("muted");
     if (span > 90 * pixel) ctx.fillText("Not recorded", position(since) + 6 * pixel, top + 18 * pixel);
   }
-  ctx.fillStyle = colour("active");
+  ctx.fillStyle = colour("blue");
   const labels = []; // releases that lie under one label are counted, because a name could mean any of them
   for (const [time, release] of [...data.releases].reverse()) {
     const x = position(time);
@@ -71,7 +72,7 @@ function listTasks(name, event) {
 const showLegend = (plot) => plot.root.querySelector(".u-legend").classList.toggle("kit-idle", plot.legend.idx == null);
 
 function create(name, {format, series}) {
-  const axis = {stroke: () => colour("text-muted"), grid: {stroke: "#8882", width: 1}, ticks: {show: false}};
+  const axis = {font: `11px ${FONT}`, stroke: () => colour("muted"), grid: {stroke: "#8882", width: 1}, ticks: {show: false}};
   const period = (middle) => `${day(middle)} ${clock(middle - data.step / 2)}–${clock(middle + data.step / 2)} ${timeZone() ?? "local"}`;
   const plot = new uPlot({
     width: 300,
@@ -84,8 +85,8 @@ function create(name, {format, series}) {
       y: {range: (_, min, max) => [0, format === count ? Math.max(max * 1.05, 4) : max * 1.05 || 1]},
     },
     axes: [
-      {...axis, size: 26, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => clock(time) === "00:00" ? day(time) : clock(time))},
-      {...axis, size: 64, ...(format === seconds && {incrs: DURATIONS}), values: (_, values) => values.map(format)},
+      {...axis, size: 26, grid: {show: false}, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => clock(time) === "00:00" ? day(time) : clock(time))},
+      {...axis, size: 52, ...(format === seconds && {incrs: DURATIONS}), values: (_, values) => values.map(format)},
     ],
     series: [
       {label: "Time", value: (_, middle) => middle ? period(middle) : "–"},
@@ -94,8 +95,8 @@ function create(name, {format, series}) {
         stroke: () => colour(tone),
         value: (_, value) => value == null ? "–" : format(value),
         ...(format === count && !index
-          ? {paths: uPlot.paths.bars({size: [0.8]}), width: 0, fill: () => colour(tone), points: {show: false}}
-          : {width: 2, points: {show: true, size: 4, fill: () => colour(tone), filter: (plot) => [...data.time.keys()].filter((at) => plot.data[index + 1][at])}}),
+          ? {paths: uPlot.paths.bars({size: [0.7, 28], radius: 0.15}), width: 0, fill: () => colour(tone), points: {show: false}}
+          : {width: 2, fill: () => `${colour(tone)}14`, points: {show: true, size: 4, fill: () => colour(tone), filter: (plot) => [...data.time.keys()].filter((at) => plot.data[index + 1][at])}}),
       })),
     ],
     hooks: {drawAxes: [drawMarks], setLegend: [showLegend]},
@@ -124,4 +125,3 @@ draw();
 addEventListener("resize", draw);
 addEventListener("kit-update", draw);
 new MutationObserver(draw).observe(document.documentElement, {attributeFilter: ["data-bs-theme"]});
-addEventListener("change", (event) => event.target.closest("[data-submit-on-change]")?.submit());

@@ -34,7 +34,7 @@ addEventListener("kit-update", showTimes);
 showTimes();
 // Updates a visible page every `data-live` seconds, and keeps the focus, open details, selections and typed text.
 const contents = document.getElementById("contents");
-const controls = () => [...contents.querySelectorAll("a, button, summary, input")];
+const controls = () => [...contents.querySelectorAll("a, button, summary, input, select")];
 const boxes = () => [...contents.querySelectorAll("input[form=selected]")];
 const isEdited = (field) => field.options ? !field.selectedOptions[0]?.defaultSelected && field.selectedIndex > 0
   : field.type === "checkbox" ? field.checked !== field.defaultChecked : field.value !== field.defaultValue;
@@ -42,7 +42,8 @@ const isEdited = (field) => field.options ? !field.selectedOptions[0]?.defaultSe
 function whyInUse() {
   if (!getSelection().isCollapsed) return "text is selected";
   if (contents.querySelector(":active")) return "the mouse button is down";
-  if (contents.querySelector("input:focus:not([type=checkbox]), select:focus")) return "a field has the focus";
+  // `:is` ignores `:open` in a browser that lacks it.
+  if (contents.querySelector("input:focus:not([type=checkbox]), [role=search] select:focus, select:is(:open)")) return "a field has the focus";
   if ([...contents.querySelectorAll("[role=search] :is(input, select)")].some(isEdited)) return "the search is edited";
 }
 let updated = Date.now(), timer;
@@ -83,7 +84,9 @@ function replaceContents(fresh) {
     details.open = wasOpen.get(old) ?? details.open;
     wasOpen.delete(old);
   }
+  const scrolled = [...contents.querySelectorAll(".kit-scroll[id]")].map(({id, scrollLeft}) => [id, scrollLeft]);
   contents.replaceChildren(...fresh.childNodes);
+  for (const [id, left] of scrolled) document.getElementById(id)?.scrollTo(left, 0);
   reselect(selected);
   Object.assign(contents.dataset, {live: fresh.dataset.live ?? "", at: fresh.dataset.at});
   updated = Date.now();
@@ -102,7 +105,7 @@ async function refresh() {
   const html = await response?.text().catch(() => "");
   clearTimeout(slow);
   const fresh = new DOMParser().parseFromString(html ?? "", "text/html").getElementById("contents");
-  document.getElementById("login")?.classList.toggle("d-none", response?.status === 401);
+  document.getElementById("login")?.toggleAttribute("hidden", response?.status === 401);
   if ([401, 403].includes(response?.status)) {
     contents.replaceChildren();
     for (const message of document.querySelectorAll(".kit-message")) message.remove();
@@ -128,7 +131,17 @@ document.addEventListener("visibilitychange", () => contents.dataset.live && !do
 contents.addEventListener("change", ({target}) => {
   if (target.id === "select-all") for (const box of boxes()) box.checked = target.checked;
   showAllSelected();
+  // Loading the page again would take the focus from the list.
+  if (target.form?.matches("[data-update-on-change]")) {
+    history.replaceState(null, "", `?${new URLSearchParams(new FormData(target.form))}`);
+    refresh();
+  }
 });
+// The open tab, view and step may lie outside a row that scrolls.
+for (const row of document.querySelectorAll(".kit-scroll")) {
+  const current = row.querySelector("[aria-current=page], [aria-current=step]");
+  if (current) row.scrollLeft = current.offsetLeft + (current.offsetWidth - row.clientWidth) / 2;
+}
 // A browser forgets a password only by using another: see `access.py`. The next poll shows whether it has.
 document.querySelector("#sign-out[href='/sign-out']")?.addEventListener("click", (event) => {
   event.preventDefault();
@@ -144,7 +157,7 @@ function removeClosed() {
   for (const message of document.querySelectorAll("[data-message]")) if (sessionStorage[`closed ${message.dataset.message}`]) message.remove();
 }
 addEventListener("click", ({target}) => {
-  const message = target.closest(".btn-close")?.closest(".kit-message");
+  const message = target.closest(".btn-close")?.parentNode;
   if (message?.dataset.message) sessionStorage[`closed ${message.dataset.message}`] = "yes";
   message?.remove();
 });
