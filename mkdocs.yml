@@ -13,19 +13,6 @@ theme:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [deploy]
-          options:
-            heading_level: 3
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            filters: public
 
 markdown_extensions:
   - pymdownx.highlight

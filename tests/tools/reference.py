@@ -6,7 +6,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.entry import make
 from clusterkit.ops.common import errors as ops_errors
@@ -34,7 +34,7 @@ from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.monitor.catalogue.model import ENTRIES, Entry
 from clusterkit.runtime.monitor.metrics import METRICS
 from clusterkit.runtime.release.checks import rules
-from tests.tools import settingstable
+from tests.tools import apipage, settingstable
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -48,6 +48,7 @@ FOLDER = Path("docs") / "reference"
 def documents() -> dict[Path, str]:
     """Return the text of each generated reference page, keyed by its path in the repository."""
     return {
+        FOLDER / "api.md": apipage.document(),
         FOLDER / "celery-settings.md": settingstable.document(),
         FOLDER / "cli.md": _cli(),
         FOLDER / "doctor.md": _doctor(),
@@ -66,8 +67,8 @@ _UNLISTED = {"CLUSTER", "JSON"}
 _CLI = """\
 # Commands
 
-Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
-option and gives examples. See also [exit codes](exit-codes.md).
+Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` also gives
+examples. See also [exit codes](exit-codes.md).
 
 Without `--cluster`, a command uses `$CLUSTER` and says so in its first line, or else the cluster `local`.
 `cluster destroy`, `broker remove`, `repair` and `failed drop` delete data, so they need `--cluster` for a
@@ -76,25 +77,37 @@ cluster on hosts, or for one on existing servers other than `local`. No variable
 `clusterkit up`, `clusterkit status` and `clusterkit logs` are short for `clusterkit cluster up` and so on.
 
 Arguments in brackets are optional, and so are options unless they follow the command.
-
-| command | purpose | options |
-| --- | --- | --- |
 """
 
 
 def _cli() -> str:
-    rows = []
+    sections = []
     for target, command in sorted(make.targets().items(), key=lambda item: "-" not in item[0]):
-        usage, options = ["clusterkit", *target.split("-", 1)], []
-        for variable in make.variables(command).values():
+        usage, items = ["clusterkit", *target.split("-", 1)], []
+        heading = f"## `{' '.join(usage[1:])}`"
+        for variable, parameter in zip(make.variables(command).values(), command.params, strict=True):
             if variable.required:
                 usage += [*variable.words, variable.name]
             elif not variable.words:
                 usage.append(f"[{variable.name}]")
-            elif variable.name not in _UNLISTED:
-                options.append(f"`{'/'.join(variable.words)}`")
-        rows.append(f"| `{' '.join(usage)}` | {command.get_short_help_str(200)} | {' '.join(options)} |\n")
-    return _CLI + "".join(rows)
+            if variable.name not in _UNLISTED:
+                items.append(_option(variable, parameter))
+        summary = f"`{' '.join(usage)}`: {command.get_short_help_str(200)}"
+        sections += [heading, summary, "\n".join(items)]
+    return "\n\n".join([_CLI.strip(), *filter(None, sections)]) + "\n"
+
+
+def _option(variable: make.Variable, parameter: Any) -> str:
+    """Return the list item for an option or an argument, with the explanation that `--help` gives."""
+    if not variable.help:
+        raise ValueError(f"{parameter.name} has no help text")
+    has_default = type(parameter.default) in {int, float, str} and parameter.default
+    default = (
+        f" Default: `{str(parameter.default).removesuffix('.0')}`."
+        if has_default and parameter.show_default
+        else ""
+    )
+    return f"- `{'/'.join(variable.words) or variable.name}`: {_one_line(variable.help)}{default}"
 
 
 _INVENTORY = """\
