@@ -17,7 +17,8 @@ import functools
 import os
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import celery.exceptions
 from amqp.exceptions import AccessRefused
@@ -35,9 +36,6 @@ from clusterkit.runtime.core.publish import frames, refusals, retries, sharing, 
 from clusterkit.runtime.core.publish.line import Outcome
 from clusterkit.runtime.core.store import awaited
 from clusterkit.runtime.errors import WaitTimeoutError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 __all__ = ["send", "wait"]
 

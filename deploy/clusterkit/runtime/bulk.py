@@ -17,32 +17,26 @@ from __future__ import annotations
 import contextlib
 import copy
 import time
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import celery
-from celery import current_app, states, uuid
+from celery import Celery, current_app, states, uuid
 from celery.backends.base import DisabledBackend
 from celery.canvas import Signature
-from celery.result import EagerResult, assert_will_not_block  # type: ignore[attr-defined, unused-ignore]
+from celery.result import AsyncResult, EagerResult, assert_will_not_block  # type: ignore[attr-defined, unused-ignore]
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import job_records
 from clusterkit.runtime.core.publish import job_context, jobs
 from clusterkit.runtime.core.publish.frames import Maker
+from clusterkit.runtime.core.publish.jobs import Call
 from clusterkit.runtime.core.publish.pipeline import WINDOW, Message, Pipeline
 from clusterkit.runtime.core.publish.producer import AMQP
 from clusterkit.runtime.core.store.outcomes import Outcome, Results
 from clusterkit.runtime.errors import BadInputError, PublishTimeoutError, RefusedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from celery import Celery
-    from celery.result import AsyncResult
-
-    from clusterkit.runtime.core.publish.jobs import Call
 
 __all__ = [
     "WINDOW",

@@ -16,15 +16,17 @@ import socket
 import stat
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import celery.exceptions
 import redis.exceptions
 from amqp.exceptions import AccessRefused
 from celery import Celery, current_app
 from celery.result import AsyncResult, GroupResult, ResultSet
+from kombu import Connection
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.compat import internals
@@ -53,11 +55,6 @@ from clusterkit.runtime.errors import (
     UnknownTaskError,
     WaitTimeoutError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kombu import Connection
 
 __all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "pause_of", "queue_of", "restore", "wait"]
 

@@ -8,10 +8,10 @@ import socket
 import ssl
 import warnings
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
-from celery import bootsteps
+from celery import Celery, bootsteps
 
 from clusterkit.runtime.compat import registry, versions
 from clusterkit.runtime.compat.amqp import dead_peers
@@ -32,9 +32,6 @@ from clusterkit.runtime.core.publish.producer import AMQP, CapturableAMQP, Degra
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util.tested import describe_tested
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: Seconds after which a producer's publish fails. Celery and py-amqp block forever while the broker has a
 #: memory or disk alarm (celery #5410).

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import billiard.common
 import billiard.einfo
 from amqp import Message, spec
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
+from celery.app.task import Context
 from celery.canvas import _chain
+from celery.result import AsyncResult
 from celery.utils.log import get_logger
 from kombu import serialization
 from kombu.utils import json
 
 from clusterkit.runtime.compat.results import dependents
-
-if TYPE_CHECKING:
-    from celery.app.task import Context
-    from celery.result import AsyncResult
 
 logger = get_logger(__name__)
 

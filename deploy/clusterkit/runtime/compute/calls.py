@@ -22,11 +22,13 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, CancelledError
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import celery
 from billiard.exceptions import SoftTimeLimitExceeded
+from celery import Celery
 from celery.exceptions import WorkerShutdown, WorkerTerminate
 from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
@@ -49,11 +51,6 @@ from clusterkit.runtime.contract.headers import CALL_ENCODING, CALL_FOLDER, CALL
 from clusterkit.runtime.core.config import task_keys
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from celery import Celery
 
 CALL: Final = "clusterkit.call"
 #: The setting that lists the modules whose public functions may be called.

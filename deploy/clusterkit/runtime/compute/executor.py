@@ -23,8 +23,10 @@ import threading
 import time
 import weakref
 from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError, Executor, Future
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
+from types import TracebackType
+from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
 from celery import Celery, current_app, uuid
 from celery.local import maybe_evaluate
@@ -37,11 +39,6 @@ from clusterkit.runtime.compute.chunks import Chunk
 from clusterkit.runtime.compute.dispatch import Dispatcher
 from clusterkit.runtime.compute.inline import InlineDispatcher
 from clusterkit.runtime.errors import NotCallableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from types import TracebackType
-
 
 P = ParamSpec("P")
 T = TypeVar("T")

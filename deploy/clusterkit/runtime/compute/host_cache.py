@@ -19,13 +19,11 @@ import shutil
 import stat
 import tempfile
 import time
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.compute import large_values
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 #: Seconds for which an unused file stays, and between two sweeps.
 IDLE, SWEEP_INTERVAL = 60.0, 15.0

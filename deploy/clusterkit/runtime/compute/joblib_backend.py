@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from clusterkit.runtime import client
@@ -13,12 +15,6 @@ from clusterkit.runtime.compute import call_values, calls
 from clusterkit.runtime.compute.executor import ClusterExecutor
 from clusterkit.runtime.compute.large_values import ArgumentsTooLargeError
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from celery import Celery
-
 
 #: The `n_jobs` that -1 stands for. A producer may not ask the workers for their number.
 ALL_JOBS: Final = 64

@@ -16,16 +16,14 @@ import json
 import sys
 import traceback
 import warnings
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import MemberDescriptorType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from clusterkit.runtime.compute import call_values
 from clusterkit.runtime.compute.call_values import EXACT, PICKLED, WITHOUT_REFERENCES, Encoding
 from clusterkit.runtime.masking import shortening
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 #: Characters of JSON for one field, or for a whole pickled exception.
 _LARGEST: Final = 2**20

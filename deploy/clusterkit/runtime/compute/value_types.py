@@ -10,18 +10,16 @@ import builtins
 import importlib
 import sys
 from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path, PosixPath, PurePosixPath, PureWindowsPath
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compute import data_frames
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The `__type__` of a value that is sent as `[name, *parts]`, with a name in `_BUILDERS`.
 MARKER: Final = "clusterkit.parts"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Celery
+from celery.beat import Scheduler
 from celery.utils.log import get_logger
 from redbeat import RedBeatScheduler
 
@@ -12,10 +14,6 @@ from clusterkit.runtime.compat.app import apps
 from clusterkit.runtime.compat.scheduler import beat
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.scheduler import confirmed_runs, schedule_changes
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.beat import Scheduler
 
 _log = get_logger("celery.beat")
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Celery
 from celery.utils.log import get_logger
 from django.conf import settings
 from django.db import DatabaseError, InterfaceError
@@ -18,9 +19,6 @@ from clusterkit.runtime.scheduler import schedule_changes
 from clusterkit.runtime.scheduler.app_scheduler import require_entries
 from clusterkit.runtime.scheduler.clock_check import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.scheduler.confirmed_runs import ConfirmedRuns
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _log = get_logger("celery.beat")
 

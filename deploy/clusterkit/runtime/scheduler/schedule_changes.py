@@ -8,9 +8,11 @@ these functions before the scheduler stores the new rules.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, time, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from celery.schedules import crontab, solar
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
@@ -18,11 +20,6 @@ from redbeat.schedulers import ensure_conf, get_redis
 from redbeat.schedules import rrule
 
 from clusterkit.runtime.contract.schedule_keys import ROWS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from celery import Celery
 
 _log = get_logger("celery.beat")
 

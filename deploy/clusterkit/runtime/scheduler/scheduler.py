@@ -15,8 +15,10 @@ import threading
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
+from celery import Celery
+from celery.beat import Scheduler as BeatScheduler
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from celery.signals import beat_init
 from celery.utils.log import get_logger
@@ -41,10 +43,6 @@ from clusterkit.runtime.core.store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime.scheduler import app_scheduler, confirmed_runs, schedule_changes, schedule_reporter
 from clusterkit.runtime.scheduler.clock_check import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.util import probes
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.beat import Scheduler as BeatScheduler
 
 _log = get_logger("celery.beat")
 

@@ -10,19 +10,16 @@ permissions that let it delete queues and control workers.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
+from celery import Celery
 from celery.loaders.app import AppLoader
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.app import apps, early_calls
 from clusterkit.runtime.configuration import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from celery import Celery
 
 registry.apply(registry.Role.EXPORT)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 import datetime as dt
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import kombu
 from amqp import serialization
-from celery import states
+from celery import Celery, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.utils.saferepr import saferepr
 from celery.worker.strategy import hybrid_to_proto2
@@ -17,11 +18,6 @@ from kombu.transport import memory, virtual
 
 from clusterkit.runtime.contract import message_size, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from celery import Celery
 
 
 @dataclass(frozen=True, eq=False)

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pprint import pformat
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from celery import Signature, states
+from celery import Celery, Signature, Task, states
 from celery.app import trace
 from celery.result import denied_join_result
 
 from clusterkit.runtime.compat.app import apps, redirect
 from clusterkit.runtime.core.asyncio import event_loop
 from clusterkit.runtime.testing import _memory
+from clusterkit.runtime.testing._memory import Message, SentTask
 from clusterkit.runtime.util.suggest import did_you_mean
 from clusterkit.runtime.worker.execute import coroutines
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from celery import Celery, Task
-
-    from clusterkit.runtime.testing._memory import Message, SentTask
 
 #: Makes pytest report a failure at the line of the test.
 __tracebackhide__ = True

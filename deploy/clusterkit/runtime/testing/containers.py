@@ -12,10 +12,12 @@ in `clusterkit compose up`. pytest-celery's own app and settings are not used. T
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
+from celery import Celery
 
 from clusterkit.runtime.client import ScriptApp
 from clusterkit.runtime.configuration import configure, join
@@ -28,11 +30,6 @@ try:
 except ModuleNotFoundError as error:
     error.add_note("these fixtures need pytest-celery: install the runtime's extra `containers`")
     raise
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from celery import Celery
 
 #: pytest finds only the fixtures that `import *` copies, so this list includes the private ones.
 __all__ = [

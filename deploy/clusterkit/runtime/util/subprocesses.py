@@ -21,12 +21,9 @@ import os
 import resource
 import signal
 import sys
+from collections.abc import Callable
 from contextvars import ContextVar
 from zlib import crc32
-
-TYPE_CHECKING = False  # the module `typing` costs memory
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The module `resource` has no name for it.
 _RLIMIT_LOCKS = 10

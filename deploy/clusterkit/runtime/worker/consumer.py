@@ -10,7 +10,8 @@ import functools
 import sys
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Callable
+from typing import Any, ClassVar
 
 from amqp.exceptions import (
     AccessRefused,
@@ -23,6 +24,7 @@ from celery import signals
 from celery.concurrency import solo
 from celery.utils.log import get_logger
 from celery.worker import state
+from kombu import Connection
 
 import clusterkit.runtime.worker.node.cached_values
 import clusterkit.runtime.worker.node.commands  # registers control commands
@@ -53,6 +55,7 @@ from clusterkit.runtime.worker.execute.batches import Batches
 from clusterkit.runtime.worker.execute.error_boundary import ErrorBoundary
 from clusterkit.runtime.worker.execute.fast_path import FastPath
 from clusterkit.runtime.worker.execute.slots import Slots
+from clusterkit.runtime.worker.invocation import Invocation
 from clusterkit.runtime.worker.lazy_requests import LazyRequests
 from clusterkit.runtime.worker.lifecycle import Lifecycle, Request
 from clusterkit.runtime.worker.node import resize
@@ -67,13 +70,6 @@ from clusterkit.runtime.worker.node.reporter import Reporter
 from clusterkit.runtime.worker.receive import broker_liveness
 from clusterkit.runtime.worker.receive.redelivery import RequeueLog
 from clusterkit.runtime.worker.settle import failed_tasks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kombu import Connection
-
-    from clusterkit.runtime.worker.invocation import Invocation
 
 logger = get_logger(__name__)
 

@@ -17,8 +17,9 @@ import pdb  # noqa: T100 - this is the debugger
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from billiard.pool import TimeoutHandler
 
@@ -26,9 +27,6 @@ from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.util.watchdog import watchdog
 from clusterkit.runtime.worker.execute import coroutines
 from clusterkit.runtime.worker.settle.failures import HardTimeLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: Seconds. Half of it still fits the 16 bits of AMQP's heartbeat timeout.
 _DAY: Final = 86_400

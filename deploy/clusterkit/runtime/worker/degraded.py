@@ -12,18 +12,20 @@ import threading
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import celery.worker.consumer
 from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker import state
+from kombu import Connection, Message
 
 import clusterkit.runtime.worker.node.cached_values
 import clusterkit.runtime.worker.node.commands  # registers control commands
 import clusterkit.runtime.worker.node.garbage  # noqa: F401 - connects a receiver
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.monitoring.events import without_confirms
+from clusterkit.runtime.contract.replies import Stats
 from clusterkit.runtime.core.store.backend import expiry_settings
 from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.util import probes
@@ -32,11 +34,6 @@ from clusterkit.runtime.worker.node import resize
 from clusterkit.runtime.worker.node.autosize import Bounds
 from clusterkit.runtime.worker.node.notifier_launcher import Notifier
 from clusterkit.runtime.worker.node.reporter import Reporter
-
-if TYPE_CHECKING:
-    from kombu import Connection, Message
-
-    from clusterkit.runtime.contract.replies import Stats
 
 logger = get_logger(__name__)
 

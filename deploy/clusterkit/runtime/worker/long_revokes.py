@@ -7,17 +7,15 @@ for the broker.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+import threading
+from typing import Final
+
+from celery import Celery
 
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.backend import store_of
-
-if TYPE_CHECKING:
-    import threading
-
-    from celery import Celery
 
 logger = logging.getLogger(__name__)
 

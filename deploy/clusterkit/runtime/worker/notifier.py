@@ -20,14 +20,17 @@ import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import amqp
 from amqp.exceptions import AMQPError, NotFound
-from celery import states
+from celery import Celery, states
 from celery.app.task import Context
 from celery.exceptions import TaskRevokedError
+from kombu import Connection
 from kombu.compression import decompress
 from kombu.exceptions import OperationalError
 from kombu.utils import json as kombu_json
@@ -48,13 +51,6 @@ from clusterkit.runtime.masking import masker
 from clusterkit.runtime.worker import long_revokes, reconciler
 from clusterkit.runtime.worker.receive import validation
 from clusterkit.runtime.worker.settle.republish import DeliveredTooOftenError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    import amqp
-    from celery import Celery
-    from kombu import Connection
 
 logger = logging.getLogger(__name__)
 

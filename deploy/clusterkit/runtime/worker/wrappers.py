@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import contextvars
 import functools
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
-from celery import current_app, signals
+from celery import Celery, current_app, signals
 from celery.app.task import Context
 from celery.app.trace import trace_ok_t
 from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
@@ -43,12 +44,6 @@ from clusterkit.runtime.worker.admit import unique
 from clusterkit.runtime.worker.execute import coroutines, hand_over, log_lines, revokes
 from clusterkit.runtime.worker.receive import duplicates, redelivery
 from clusterkit.runtime.worker.settle import failures
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from celery import Celery
-
 
 logger = get_logger(__name__)
 

@@ -8,15 +8,13 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from celery.app import base
 
 from clusterkit.runtime.contract.queues import DELAY, DELAY_EXCHANGE, DELAY_LEVELS
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: In seconds: 8.5 years.
 MAX_DELAY: Final = 2**DELAY_LEVELS - 1

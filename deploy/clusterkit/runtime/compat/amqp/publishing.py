@@ -5,21 +5,18 @@ from __future__ import annotations
 import functools
 import os
 import weakref
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import celery.app.amqp
 import kombu
 import kombu.pools
+from celery import Celery
 from kombu.utils.functional import ChannelPromise
 
 from clusterkit.runtime.compat.amqp import confirms
 from clusterkit.runtime.contract import custom_properties, header_times
 from clusterkit.runtime.contract.headers import ENTRY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from celery import Celery
 
 
 class BaseProducer(kombu.Producer):

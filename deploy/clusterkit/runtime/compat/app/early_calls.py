@@ -11,17 +11,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
+from celery import Celery
 from celery.app import backends, control, routes
 from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime.compat.app.apps import _ChosenAfterLoading
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from celery import Celery
 
 #: For a loader's ``override_backends``. Celery may have taken a URL from ``$CELERY_RESULT_BACKEND`` already.
 BACKENDS = dict.fromkeys(backends.BACKEND_ALIASES, f"{__name__}:current_backend")

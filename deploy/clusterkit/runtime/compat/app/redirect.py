@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import Any, Final
 
 import kombu.pools
+from celery import Celery
 
 from clusterkit.runtime.compat import registry
 from clusterkit.runtime.compat.app import apps
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator
-
-    from celery import Celery
 
 _CONNECTIONS: Final = ("_pool", "_backend_cache", "_local")
 #: The other attributes of an app that joining a cluster sets.

@@ -18,9 +18,11 @@ import os
 import threading
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import celery.events.dispatcher
+import kombu
 from celery.events import event as celery_event
 from celery.utils.log import get_logger
 from celery.utils.time import utcoffset
@@ -30,11 +32,6 @@ from clusterkit.runtime.contract import attempts, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
 from clusterkit.runtime.masking import masker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    import kombu
 
 logger = get_logger(__name__)
 

@@ -6,18 +6,15 @@ In Celery 5.7, a chord or chain never finishes if one of its tasks raises `Ignor
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
 
 from celery import states
 from celery.app.trace import TraceInfo
 from celery.canvas import Signature, _chain
+from celery.result import AsyncResult
 
 from clusterkit.runtime.compat.results import dependents
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from celery.result import AsyncResult
 
 #: The message of the `Ignore` that `Task.replace` raises; the replacement provides the result.
 REPLACED: Final = "Replaced by new task"

@@ -8,19 +8,15 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from celery import _state
+from celery import Celery, _state
 from celery.app import base
 from celery.backends.base import Backend
 from celery.utils.threads import LocalStack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from celery import Celery
 
 #: Stack -> its entries in the thread that started the current coroutine.
 _inherited: Final[ContextVar[dict[Any, list[Any]]]] = ContextVar("clusterkit_stacks")

@@ -7,22 +7,19 @@ import contextlib
 import heapq
 import os
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import celery.worker.consumer
 import celery.worker.pidbox
 from amqp import spec
+from celery import Celery
+from celery.worker import WorkController
+from kombu import Connection
 from kombu.asynchronous import get_event_loop, set_event_loop
 
 from clusterkit.runtime.compat import internals, versions
 from clusterkit.runtime.compat.backports import backport_worker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from celery import Celery
-    from celery.worker import WorkController
-    from kombu import Connection
 
 _Consumer: Any = versions.base_class(celery.worker.consumer.Consumer, backport_worker.Consumer)
 #: Seconds for reading data that has already arrived.

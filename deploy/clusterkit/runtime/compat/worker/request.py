@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import celery.worker.request
+from billiard.einfo import ExceptionInfo
 from billiard.exceptions import Terminated, TimeLimitExceeded
 
 from clusterkit.runtime.compat import versions
 from clusterkit.runtime.compat.backports import backport_worker
 from clusterkit.runtime.compat.internals import exception_of, worker_lost
 from clusterkit.runtime.compat.results import publish_ids
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from billiard.einfo import ExceptionInfo
 
 #: Return a request's ``(args, kwargs, embed)``, which the main process has already decoded.
 decoded_body: Final = attrgetter("_payload")

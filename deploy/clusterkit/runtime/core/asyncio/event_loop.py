@@ -15,9 +15,10 @@ import threading
 import time
 import traceback
 from collections import deque
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, copy_context
-from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, cast
+from types import CoroutineType, FrameType
+from typing import Any, Final, cast
 
 from celery.utils.log import get_logger
 
@@ -25,10 +26,6 @@ from clusterkit.runtime.compat import internals
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.core.asyncio.django_threads import ClosingThreads
 from clusterkit.runtime.core.task_counters import counters
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from types import FrameType
 
 logger = get_logger(__name__)
 

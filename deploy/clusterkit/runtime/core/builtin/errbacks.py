@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
+import celery
 from billiard.einfo import ExceptionInfo
-from celery import signals, states
+from celery import Celery, signals, states
 from celery.app.task import Context
 from kombu import Message
 from kombu.serialization import prepare_accept_content
@@ -25,12 +27,6 @@ from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.core.store import task_context
 from clusterkit.runtime.core.store.backend import BUILT_IN
 from clusterkit.runtime.core.store.task_context import MissingContextError, Scope, TaskContext
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    import celery
-    from celery import Celery
 
 #: A field of the first argument: send only the signal `task_failure`. The value describes the message.
 SIGNAL: Final = "clusterkit_signal"

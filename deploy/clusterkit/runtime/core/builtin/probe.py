@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
 import celery
+from celery import Celery
 
 from clusterkit.runtime.core.store.backend import BUILT_IN
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 PROBE = "clusterkit.probe"
 

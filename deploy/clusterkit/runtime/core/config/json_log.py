@@ -7,14 +7,11 @@ import logging
 import os
 import socket
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery import current_app, signals
+from celery import Celery, current_app, signals
 
 from clusterkit.runtime.contract.node_name import logical
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def attach(app: Celery) -> None:

@@ -11,14 +11,15 @@ The queue types that Celery itself uses for these commands can stop a worker:
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import celery.app.control
 import kombu.pidbox
 from amqp.exceptions import AccessRefused
 from celery import current_task
 from celery.utils.functional import maybe_list
-from kombu import Exchange, binding
+from kombu import Exchange, Queue, binding
 from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime.compat.amqp.publishing import durable
@@ -29,11 +30,6 @@ from clusterkit.runtime.core.access import denial
 from clusterkit.runtime.core.publish import connecting
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.core.store.backend import store_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from kombu import Queue
 
 #: Seconds before an unused control queue expires. With Celery's 10 it expires and is redeclared during a
 #: broker node's outage. The returning node brings back the old queue, which wins the election and replaces

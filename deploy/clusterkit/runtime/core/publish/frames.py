@@ -12,14 +12,16 @@ import contextlib
 import marshal
 import struct
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import amqp
 import celery
 import celery.local
+import kombu
 from amqp.serialization import dumps as amqp_dumps
-from celery import uuid
+from celery import Celery, uuid
 from kombu.compression import compress
 from kombu.serialization import dumps
 from kombu.transport.pyamqp import Channel
@@ -36,12 +38,6 @@ from clusterkit.runtime.core.publish import argsrepr, tracing
 from clusterkit.runtime.core.publish.pipeline import Message, target
 from clusterkit.runtime.core.publish.producer import CapturableAMQP, other_pool
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    import kombu
-    from celery import Celery
 
 #: The headers and the property that can differ between the messages of a template.
 _VARIABLE: Final = frozenset({"id", "root_id", "argsrepr", "kwargsrepr", SENT, "correlation_id"})

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from amqp.exceptions import ChannelError
+from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime.compat import internals
@@ -25,11 +27,6 @@ from clusterkit.runtime.core.publish.frames import CapturingProducer, check_size
 from clusterkit.runtime.core.publish.pipeline import FULL, WINDOW, Message, Pipeline
 from clusterkit.runtime.core.publish.producer import Producer, in_group
 from clusterkit.runtime.errors import PublishTimeoutError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from celery import Celery
 
 #: The ranges of positions that an error's note lists.
 _MAX_RANGES: Final = 8

@@ -14,8 +14,9 @@ import json
 import pickle
 import time
 import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, starmap
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from celery import Celery, states
 from kombu.exceptions import EncodeError
@@ -24,6 +25,7 @@ from kombu.utils.encoding import ensure_bytes
 
 from clusterkit.runtime.compat import internals
 from clusterkit.runtime.contract import job_records, message_size, size_limits
+from clusterkit.runtime.contract.job_records import Job
 from clusterkit.runtime.core.publish import frames
 from clusterkit.runtime.core.publish.pipeline import WINDOW
 from clusterkit.runtime.core.store import job_turns, named_jobs
@@ -31,11 +33,6 @@ from clusterkit.runtime.core.store.backend import Backend, store_of
 from clusterkit.runtime.core.store.connection import without_retries
 from clusterkit.runtime.core.store.outcomes import Results, reaching_store
 from clusterkit.runtime.errors import BadInputError, JobRefusedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from clusterkit.runtime.contract.job_records import Job
 
 #: A task's positional and keyword arguments.
 Call: TypeAlias = "tuple[Sequence[Any], Mapping[str, Any]]"

@@ -20,10 +20,12 @@ import socket
 import threading
 import time
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import kombu
 from amqp.exceptions import InternalError, MessageNacked
 from celery.utils.log import get_logger
 from kombu.common import maybe_declare
@@ -37,11 +39,6 @@ from clusterkit.runtime.core.publish.deadline import (
     NODE_TIMEOUT_FACTOR,
     RETRY_INTERVAL,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import kombu
 
 logger = get_logger(__name__)
 

@@ -14,12 +14,16 @@ import socket
 import struct
 import time
 from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
+import amqp
+import kombu
 from amqp import spec
 from amqp.exceptions import AccessRefused
 from amqp.serialization import dumps
+from celery import Celery
 from celery.utils.log import get_logger
 from kombu.common import maybe_declare
 
@@ -34,13 +38,6 @@ from clusterkit.runtime.core.publish.deadline import (
     RETRY_INTERVAL,
 )
 from clusterkit.runtime.errors import PublishTimeoutError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    import amqp
-    import kombu
-    from celery import Celery
 
 logger = get_logger(__name__)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import celery.app.amqp
 from amqp.exceptions import AccessRefused
@@ -19,7 +20,7 @@ from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.contract import message_size, priority_order
 from clusterkit.runtime.contract.calls import CALL_CONTENT_TYPE
-from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE, ClusterFile
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.config import task_keys
@@ -28,11 +29,6 @@ from clusterkit.runtime.core.publish.deadline import TimedProducer
 from clusterkit.runtime.core.publish.routes import Router
 from clusterkit.runtime.core.store import write_behind
 from clusterkit.runtime.masking import hidden_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 # These belong to a thread or greenlet. A context variable would outlive its block in each copy of the
 # context, such as that of an asyncio task, whose messages would then never be confirmed or sent.

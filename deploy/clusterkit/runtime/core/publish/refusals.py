@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from amqp.exceptions import AccessRefused
+from celery import Celery
 from celery.exceptions import QueueNotFound
 
-from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS, ClusterFile
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.core.access import ProducerRefusedError, denial
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.util.suggest import did_you_mean
-
-if TYPE_CHECKING:
-    from amqp.exceptions import AccessRefused
-    from celery import Celery
-
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: RabbitMQ's (3.10 to 4.x) messages for a denied routing key and for a wrong password.
 _TOPIC: Final = re.compile(r"access to topic '([^']*)'")

@@ -12,9 +12,11 @@ import functools
 import math
 import threading
 import time
+from collections.abc import Callable
 from types import BuiltinFunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from celery.backends.base import Backend
 from celery.utils.log import get_logger
 from kombu.exceptions import LimitExceeded
@@ -28,11 +30,6 @@ from clusterkit.runtime.core.publish import connecting, frames
 from clusterkit.runtime.core.publish.deadline import timeout_error
 from clusterkit.runtime.core.publish.line import Call, Line, Outcome
 from clusterkit.runtime.core.publish.producer import AMQP
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from celery import Celery
 
 logger = get_logger(__name__)
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import redis.exceptions
 from celery import states
@@ -20,9 +21,6 @@ from clusterkit.runtime.compat.results.redis_client import CONNECTION_ERRORS
 from clusterkit.runtime.compat.results.result_consumer import remember
 from clusterkit.runtime.core.store.backend import Backend, tasks_of
 from clusterkit.runtime.core.store.connection import RETRY_INTERVAL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: The seconds between two reads of a wait: the least for the result store, for other backends, and the most.
 _SHORTEST, _SHORTEST_ELSEWHERE, _LONGEST = 0.005, 0.1, 0.5

@@ -8,14 +8,15 @@ And a waiting client misses the results that are stored while it is reconnecting
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import redis.exceptions
-from celery import signals, states
+from celery import Celery, signals, states
 from celery.app.task import Context
 from celery.backends import base
 from celery.contrib.abortable import ABORTED
@@ -29,7 +30,7 @@ from clusterkit.runtime.compat.results import publish_ids
 from clusterkit.runtime.compat.results.result_backend import backend_setting
 from clusterkit.runtime.compat.results.result_consumer import ResultConsumer, remember
 from clusterkit.runtime.contract import migrations, size_limits
-from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE, ClusterFile
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.contract.schedule_keys import DUE
 from clusterkit.runtime.core.access import RevokeRefusedError
@@ -45,13 +46,6 @@ from clusterkit.runtime.core.store.connection import (
 from clusterkit.runtime.core.store.encoding import EncodingBackend
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.masking import hidden_arguments, shortening
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from celery import Celery
-
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 logger = get_logger(__name__)
 migrations.register_class_names()

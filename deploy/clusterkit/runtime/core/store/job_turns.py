@@ -15,18 +15,15 @@ import itertools
 import threading
 import time
 import uuid
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from celery.utils.log import get_logger
 
 from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.core.store.backend import Backend
 from clusterkit.runtime.core.store.connection import failing_if_full, without_retries
 from clusterkit.runtime.core.store.outcomes import reaching_store
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from clusterkit.runtime.core.store.backend import Backend
 
 logger = get_logger(__name__)
 

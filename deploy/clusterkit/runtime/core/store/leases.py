@@ -20,18 +20,14 @@ from __future__ import annotations
 
 import random
 import uuid
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from clusterkit.runtime.contract.store_keys import LEASES
-from clusterkit.runtime.core.config.task_keys import digest
+from clusterkit.runtime.core.config.task_keys import Rules, digest
 from clusterkit.runtime.core.store import call_identity, task_context
 from clusterkit.runtime.util.watchdog import watchdog
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from clusterkit.runtime.core.config.task_keys import Rules
 
 #: Seconds until a lease expires: longer than the main process may hang before the watchdog restarts it.
 LIFETIME: Final = max(watchdog.seconds, 40.0) + 5

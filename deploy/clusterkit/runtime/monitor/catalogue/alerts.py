@@ -7,18 +7,15 @@ their labels, and they must keep working when a rollback starts the exporter of 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.monitor.catalogue.model import Alert
+from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.util.host_capacity import FULL_BYTES, FULL_SHARE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from clusterkit.runtime.monitor.catalogue.setup import Setup
 
 Value = TypeVar("Value", int, str)
 _OF_TASK: Final = "name={{ $labels.task | urlquery }}"

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, entry
+from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Brokers,
     Deployments,
@@ -14,17 +15,11 @@ from clusterkit.runtime.monitor.catalogue.observations import (
     Services,
     Unreachable,
 )
+from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.queues import health
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.monitor.quorum_members import REDUNDANT, UNKNOWN
-from clusterkit.runtime.remedies import Heals, Manual, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
-    from clusterkit.runtime.monitor.catalogue.setup import Setup
-    from clusterkit.runtime.remedies import Remedy
+from clusterkit.runtime.remedies import Heals, Manual, Remedy, Run
 
 ALARM_ADVICE: Final = {
     "memory": "let the workers empty the queues, or give the host more memory",

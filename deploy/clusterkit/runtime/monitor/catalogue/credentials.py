@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import Services
 from clusterkit.runtime.remedies import Manual, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
 
 _UNREACHABLE: Final = ("broker-unreachable", "store-unreachable", "node-silent", "service-not-working")
 #: Seconds that a server may need to open its ports.

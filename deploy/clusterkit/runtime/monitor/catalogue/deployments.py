@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.hosts import node_of, stopped_for_another
-from clusterkit.runtime.monitor.catalogue.model import ALL, ENTRIES, Alert, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import (
+    ALL,
+    ENTRIES,
+    Alert,
+    Area,
+    Facts,
+    Finding,
+    Severity,
+    entry,
+)
 from clusterkit.runtime.monitor.catalogue.observations import (
     RETIRING,
     Deployments,
     Services,
+    ServiceStatus,
     Workers,
 )
 from clusterkit.runtime.monitor.catalogue.tasks import Schedule
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.remedies import Heals, Manual, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
-    from clusterkit.runtime.monitor.catalogue.observations import ServiceStatus
 
 _REPORTED: Final = "The command that failed has reported it."
 #: What is missing while the app does not run.

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.contract.counters import Histogram
-from clusterkit.runtime.monitor.catalogue.model import Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Facts, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import Reports
 from clusterkit.runtime.monitor.queues import backlog
 from clusterkit.runtime.remedies import Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
 
 #: Seconds. A local SSD flushes in under a third of this, and a cloud volume takes longer.
 _SLOW: Final = 0.002

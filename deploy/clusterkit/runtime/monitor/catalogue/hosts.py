@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, Severity, add, entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Facts, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     NO_ANSWER,
     RETIRING,
     TIMED_OUT,
     UNREACHABLE,
     Services,
+    ServiceStatus,
     Unreachable,
 )
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.remedies import Manual, Run
+from clusterkit.runtime.remedies import Manual, Remedy, Run
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
-    from clusterkit.runtime.monitor.catalogue.observations import ServiceStatus
-    from clusterkit.runtime.remedies import Remedy
 
 #: The services of each group of servers. With Compose, a server is named after its host instead.
 _SERVERS: Final = {"brokers": ("rabbitmq",), "results": ("valkey", "valkey-sentinel")}

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.queues import backlog
 from clusterkit.runtime.remedies import Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _MORE_SLOTS: Final = Manual(
     "add slots, give slow tasks a queue and a node of their own, or send fewer tasks", "docs/howto/queues.md"

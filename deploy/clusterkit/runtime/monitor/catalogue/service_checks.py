@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from clusterkit.runtime.monitor.catalogue import alerts, store_servers
-from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import Alert, Area, Facts, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Expected,
     StoreInfo,
 )
+from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.queues.health import replicas_in_sync
-from clusterkit.runtime.remedies import Edit, Heals, Manual, Run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
-    from clusterkit.runtime.monitor.catalogue.setup import Setup
-    from clusterkit.runtime.remedies import Remedy
+from clusterkit.runtime.remedies import Edit, Heals, Manual, Remedy, Run
 
 #: `job`: the service's usual check, or its request failed. The others are particular to one service.
 Check = Literal["job", "in sync", "priority", "program", "history"]

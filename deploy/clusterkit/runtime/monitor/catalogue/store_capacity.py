@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from clusterkit.runtime.monitor.catalogue import alerts
 from clusterkit.runtime.monitor.catalogue.brokers import unreachable_advice
-from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Finding, Severity, entry
+from clusterkit.runtime.monitor.catalogue.model import ALL, Area, Facts, Finding, Severity, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     StoreInfo,
     Unreachable,
     WriteTest,
 )
+from clusterkit.runtime.monitor.catalogue.setup import Setup
 from clusterkit.runtime.monitor.durations import duration
-from clusterkit.runtime.remedies import Edit, Manual
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
-    from clusterkit.runtime.monitor.catalogue.setup import Setup
-    from clusterkit.runtime.remedies import Remedy
+from clusterkit.runtime.remedies import Edit, Manual, Remedy
 
 #: A full store's usage hovers just below its limit, as results expire and clients disconnect.
 _FULL: Final = 0.99

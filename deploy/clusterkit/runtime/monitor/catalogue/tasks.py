@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.catalogue import alerts
-from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Finding, Severity, add, entry
+from clusterkit.runtime.monitor.catalogue.model import Area, Entry, Facts, Finding, Severity, add, entry
 from clusterkit.runtime.monitor.catalogue.observations import (
     Expected,
     Reports,
@@ -20,11 +20,6 @@ from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.remedies import Manual, Run
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from clusterkit.runtime.monitor.catalogue.model import Facts
 
 #: A task only retries if a node has seen this many retries and no success, in at least this many seconds.
 _RETRIES, _RETRYING_AFTER = 10, 60

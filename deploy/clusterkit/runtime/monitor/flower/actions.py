@@ -14,17 +14,14 @@ import uuid
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from redis.exceptions import RedisError
 from tornado import web
 
-from clusterkit.runtime.contract.actions import Outcome, Result
+from clusterkit.runtime.contract.actions import Entry, Outcome, Result
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.monitor.flower.page import Page, explained
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.actions import Entry
 
 logger = logging.getLogger(__name__)
 

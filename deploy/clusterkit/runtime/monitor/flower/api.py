@@ -7,7 +7,7 @@ import time
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flower.api import BaseApiHandler
 from flower.api.control import TaskRevoke
@@ -23,11 +23,8 @@ from clusterkit.runtime.monitor.flower import jobs
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, History, HistoryError
-from clusterkit.runtime.monitor.history.tasks import VIEWS
+from clusterkit.runtime.monitor.history.tasks import VIEWS, Task
 from clusterkit.runtime.monitor.task_info import iso_time
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.monitor.history.tasks import Task
 
 HISTORY: Final = History(Path(schema.FILE))
 #: The outcome of an attempt -> Flower's field for its time.

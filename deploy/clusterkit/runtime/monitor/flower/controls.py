@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.actions import Entry, Result
+from clusterkit.runtime.contract.replies import PauseState
 from clusterkit.runtime.core.store import node_reports, paused_queues
 from clusterkit.runtime.core.store.replication import wait_for_replicas
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
@@ -18,10 +20,6 @@ from clusterkit.runtime.monitor.flower.actions import Action, ActionPage
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.queues import pausing
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.actions import Entry, Result
-    from clusterkit.runtime.contract.replies import PauseState
 
 _DETAILS: Final = {
     "pause": "Running tasks finish, and producers can still publish. The pause survives restarts.",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 from urllib.parse import urlencode
 
 from flower.views import BaseHandler
@@ -16,18 +17,12 @@ from tornado import web
 from clusterkit.runtime.contract.attempts import word
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import task_info
-from clusterkit.runtime.monitor.catalogue import activity
+from clusterkit.runtime.monitor.catalogue import Finding, activity
 from clusterkit.runtime.monitor.catalogue.model import Area
 from clusterkit.runtime.monitor.durations import duration, run_time
 from clusterkit.runtime.monitor.flower import elements
-from clusterkit.runtime.monitor.flower.site import problems_of
+from clusterkit.runtime.monitor.flower.site import Site, problems_of
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from clusterkit.runtime.monitor.catalogue import Finding
-    from clusterkit.runtime.monitor.flower.site import Site
 
 
 class Page(BaseHandler):

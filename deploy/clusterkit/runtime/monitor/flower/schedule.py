@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from clusterkit.runtime.contract.task_listing import ListedTask
 from clusterkit.runtime.monitor import task_info, timetable
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.controls import RunForm
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.task_listing import ListedTask
 
 #: The runs that are shown of an entry, and the tasks of its name that are searched for them.
 _RUNS: Final = 8

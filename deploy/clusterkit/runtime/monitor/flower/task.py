@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.contract.actions import Entry, Result
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.task_listing import Description
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.monitor import task_ids, task_info
 from clusterkit.runtime.monitor.durations import duration
@@ -20,16 +23,10 @@ from clusterkit.runtime.monitor.flower.actions import TONES, Action, ActionPage
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
+from clusterkit.runtime.monitor.history.tasks import Task
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.monitor.revoking import EFFECT, KILL_EFFECT, Revoker, Target
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from clusterkit.runtime.contract.actions import Entry, Result
-    from clusterkit.runtime.contract.task_listing import Description
-    from clusterkit.runtime.monitor.history.tasks import Task
 
 #: The most tasks that a confirmation or an entry of the audit log lists.
 LISTED: Final = 50

@@ -9,12 +9,18 @@ import math
 import re
 import time
 import uuid
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from redis.exceptions import RedisError
 
+from clusterkit.runtime.contract import job_records
+from clusterkit.runtime.contract.actions import Entry, Result
 from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.task_listing import Gap, ListedTask, Listing
 from clusterkit.runtime.core.store import node_reports
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.monitor import job_progress, revoking, task_info
@@ -23,22 +29,12 @@ from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.jobs import Job, lengths
 from clusterkit.runtime.monitor.flower.task import LISTED, TaskView
 from clusterkit.runtime.monitor.history import results
+from clusterkit.runtime.monitor.history.acts import Reporter
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError, Kept
 from clusterkit.runtime.monitor.queues import chord_outlook
 from clusterkit.runtime.monitor.queues.dead_message import Selection
 from clusterkit.runtime.monitor.queues.health import list_names
 from clusterkit.runtime.util.plurals import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from celery import Celery
-
-    from clusterkit.runtime.contract import job_records
-    from clusterkit.runtime.contract.actions import Entry, Result
-    from clusterkit.runtime.contract.cluster_file import ClusterFile
-    from clusterkit.runtime.contract.task_listing import Gap, ListedTask, Listing
-    from clusterkit.runtime.monitor.history.acts import Reporter
 
 #: A key of `tasks.VIEWS` -> the name of its view.
 _VIEWS: Final = {

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal, TypedDict
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, TypedDict
 
-from clusterkit.runtime.contract.actions import Outcome
+from clusterkit.runtime.contract.actions import Entry, Outcome
 from clusterkit.runtime.monitor.catalogue import ENTRIES, Severity, activity, load, queues, workers
 from clusterkit.runtime.monitor.catalogue.model import Area
-from clusterkit.runtime.monitor.flower.incidents import CRASH
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from clusterkit.runtime.contract.actions import Entry
-    from clusterkit.runtime.monitor.flower.incidents import Incident
+from clusterkit.runtime.monitor.flower.incidents import CRASH, Incident
 
 #: The labels of the remarks that are events. The others describe a lasting state, or the history has them.
 _REMARKS: Final = {

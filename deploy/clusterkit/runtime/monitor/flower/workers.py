@@ -6,26 +6,23 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flower.views.workers import WorkersView
 from redis.exceptions import RedisError
 from tornado import web
 
+from clusterkit.runtime.contract.counters import Report
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.core.builtin.probe import PROBE
 from clusterkit.runtime.monitor import task_info
+from clusterkit.runtime.monitor.catalogue.activity import Heartbeats
 from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.flower.page import Page
 from clusterkit.runtime.monitor.history.queries import Filter, HistoryError
 from clusterkit.runtime.monitor.queues.dead_message import readable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.runtime.contract.counters import Report
-    from clusterkit.runtime.monitor.catalogue.activity import Heartbeats
 
 #: The states of a worker process, best first, and their colours.
 STATES: Final = {

@@ -12,8 +12,10 @@ import contextlib
 import json
 import logging
 import sqlite3
+from collections.abc import Iterable
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Final, TypeVar
+from pathlib import Path
+from typing import Final, TypeVar
 
 from clusterkit.runtime.contract.attempts import Attempt, State
 from clusterkit.runtime.masking import masker
@@ -21,10 +23,6 @@ from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import MAX_ATTEMPTS, Doubt, Task
 from clusterkit.runtime.monitor.history.writer import ADD_TOTALS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 logger = logging.getLogger(__name__)
 

@@ -4,16 +4,14 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.monitor.history import schema
 from clusterkit.runtime.monitor.history.tasks import UNFINISHED
-
-if TYPE_CHECKING:
-    import sqlite3
-    from collections.abc import Iterable, Sequence
 
 _TASKS_PER_STEP: Final = 500
 #: Bytes of the limit that are left for the write-ahead log, and for what is added between two calls.

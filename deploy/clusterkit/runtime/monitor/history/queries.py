@@ -10,25 +10,20 @@ import math
 import sqlite3
 import time
 from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
 
 from clusterkit.runtime.contract.actions import Act
-from clusterkit.runtime.contract.attempts import State, text
+from clusterkit.runtime.contract.attempts import Link, State, text
 from clusterkit.runtime.contract.formats import NewerFormatError
 from clusterkit.runtime.contract.task_listing import Gap
 from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history import histogram, schema, selection, text_search, waiting
 from clusterkit.runtime.monitor.history.selection import FAILURE, IS_DROPPED, IS_KEPT, IS_SKIPPED
-from clusterkit.runtime.monitor.history.tasks import VIEWS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from clusterkit.runtime.contract.attempts import Link
-    from clusterkit.runtime.monitor.history.tasks import Task
-    from clusterkit.runtime.monitor.history.waiting import Oldest
+from clusterkit.runtime.monitor.history.tasks import VIEWS, Task
+from clusterkit.runtime.monitor.history.waiting import Oldest
 
 #: Seconds by which the recorder may be behind before that counts as a gap.
 MAX_LAG: Final = 30

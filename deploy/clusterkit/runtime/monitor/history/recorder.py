@@ -14,9 +14,11 @@ import threading
 import time
 import zlib
 from array import array
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import kombu
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.contract.formats import NewerFormatError
@@ -27,11 +29,6 @@ from clusterkit.runtime.monitor.history.pruning import Pruner
 from clusterkit.runtime.monitor.history.queries import MAX_LAG, Coverage, History, HistoryError
 from clusterkit.runtime.monitor.history.review import Cluster, Review
 from clusterkit.runtime.monitor.history.writer import Event, Writer
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    import kombu
 
 logger = logging.getLogger(__name__)
 

@@ -18,16 +18,14 @@ import json
 import re
 import sqlite3
 import zlib
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeAlias
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.contract.attempts import Attempt, Link, State
 from clusterkit.runtime.monitor import causes
 from clusterkit.runtime.monitor.history.tasks import Doubt, Task
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from pathlib import Path
 
 #: The file's name in Flower's working directory.
 FILE: Final = "history.db"

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal, TypedDict
+from typing import Final, Literal, TypedDict
 
 from clusterkit.runtime.contract.task_listing import Gap
-from clusterkit.runtime.monitor.history.queries import Filter, Totals
+from clusterkit.runtime.monitor.history.queries import Filter, History, ReleaseMark, Totals
 from clusterkit.runtime.monitor.history.schema import HOUR, MINUTE, MINUTES_KEPT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from clusterkit.runtime.monitor.history.queries import History, ReleaseMark
 
 _WEEK: Final = 7 * 24 * HOUR
 #: The seconds of each period, and of one point in its charts.

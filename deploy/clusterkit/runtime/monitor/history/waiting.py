@@ -12,17 +12,14 @@ A purge sends no event, and a node that crashes loses some. `forget` removes suc
 from __future__ import annotations
 
 import math
+import sqlite3
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
 
 from clusterkit.runtime.contract.attempts import FINAL, State
 from clusterkit.runtime.monitor.history import schema
-
-if TYPE_CHECKING:
-    import sqlite3
-    from collections.abc import Iterable, Mapping
-
-    from clusterkit.runtime.monitor.history.tasks import Task
+from clusterkit.runtime.monitor.history.tasks import Task
 
 #: It needs no version, because no release reads a table that it lacks. Times are Unix seconds: a task has
 #: waited `since`, and `arrives` in its queue after a `delay` in the delay queues. A revoked task has expired.

@@ -7,21 +7,17 @@ import math
 import sqlite3
 import time
 from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
-from clusterkit.runtime.contract.attempts import State
+from clusterkit.runtime.contract.attempts import Attempt, State
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.history import events as parsing
 from clusterkit.runtime.monitor.history import histogram, schema, waiting
 from clusterkit.runtime.monitor.history.events import Acted, Delivery, NodeEvent, Sent
 from clusterkit.runtime.monitor.history.tasks import UNFINISHED, Task
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from clusterkit.runtime.contract.attempts import Attempt
 
 #: An event before `events.parse`.
 Event = dict[str, Any]

@@ -12,19 +12,15 @@ import errno
 import hashlib
 import json
 import os
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import IO, TYPE_CHECKING, Any, Final, Self
+from pathlib import Path
+from typing import IO, Any, Final, Self
 
 from clusterkit.runtime.contract import formats
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.monitor.queues.messages import Message, batches
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from clusterkit.runtime.monitor.queues.messages import Reader
+from clusterkit.runtime.monitor.queues.messages import Message, Reader, batches
 
 #: The header's `format` is this, a space and the version.
 KIND: Final = "clusterkit messages"

@@ -11,12 +11,14 @@ import random
 import struct
 import time
 from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self, TypeVar
 
 import amqp
 from amqp import serialization, spec
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
+from kombu import Connection
 
 from clusterkit.runtime.compat.amqp.delays import delayed_key
 from clusterkit.runtime.compat.monitoring import announcer
@@ -31,11 +33,6 @@ from clusterkit.runtime.errors import (
     PublishTimeoutError,
 )
 from clusterkit.runtime.monitor.queues import statistics
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from kombu import Connection
 
 #: AMQP's maximum prefetch count.
 _MAX_PREFETCH: Final = 65_535

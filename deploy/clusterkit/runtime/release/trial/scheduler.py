@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Celery
 from celery.beat import PersistentScheduler
 from redbeat import RedBeatScheduler
 
@@ -13,9 +14,6 @@ from clusterkit.runtime.compat.scheduler.beat import has_django_tables
 from clusterkit.runtime.core.config.app_choices import schedulers
 from clusterkit.runtime.release import trial
 from clusterkit.runtime.scheduler import scheduler
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def load(app: Celery, **options: Any) -> Any:

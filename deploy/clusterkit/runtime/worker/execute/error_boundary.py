@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable, Container
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import Terminated
@@ -27,14 +28,10 @@ from clusterkit.runtime.compat.internals import snapshot, worker_lost
 from clusterkit.runtime.compat.profiling import stacks
 from clusterkit.runtime.compat.worker import green_pools, prefork
 from clusterkit.runtime.compat.worker.consumer import intercept_jobs
+from clusterkit.runtime.core.store.rejections import Recorder
 from clusterkit.runtime.worker.execute import runs
 from clusterkit.runtime.worker.protocols import Connected, PoolOwner, Settling
 from clusterkit.runtime.worker.settle.failures import HardTimeLimit
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
-    from clusterkit.runtime.core.store.rejections import Recorder
 
 logger = get_logger(__name__)
 

@@ -18,10 +18,11 @@ import contextlib
 import mmap
 import zlib
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Protocol
 
 from billiard.einfo import ExceptionInfo
-from celery import states
+from celery import Celery, states
 from celery.app.trace import TraceInfo, trace_ok_t
 from celery.concurrency import solo
 from celery.exceptions import Ignore
@@ -36,11 +37,6 @@ from clusterkit.runtime.compat.internals import exception_of, snapshot
 from clusterkit.runtime.core.store import backend as results
 from clusterkit.runtime.core.store import revokes
 from clusterkit.runtime.worker.protocols import Connected, ControlState, PoolOwner, is_consuming
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from celery import Celery
 
 logger = get_logger(__name__)
 

@@ -10,24 +10,20 @@ import logging
 import os
 import socket
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from celery import signals, states
 from kombu.utils.encoding import safe_repr
 from opentelemetry import propagate, trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
 
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.masking import shortening
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from opentelemetry.sdk.trace import ReadableSpan
 
 #: Seconds that an exiting process waits for its last spans to be exported.
 _SHUTDOWN_TIMEOUT: Final = 1.0

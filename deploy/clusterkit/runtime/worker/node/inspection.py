@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from celery import Celery
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES
 from clusterkit.runtime.masking import hidden_arguments
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 logger = get_logger(__name__)
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 from amqp import spec
 
 from clusterkit.runtime.compat.worker.consumer import on_queue_declared
+from clusterkit.runtime.worker.protocols import Connected
 from clusterkit.runtime.worker.settle.requeue import Backlog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from clusterkit.runtime.worker.protocols import Connected
 
 
 class Querying(Backlog, Protocol):

@@ -11,11 +11,13 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from celery import bootsteps
+from celery import Celery, bootsteps
 from celery.utils.log import get_logger
+from celery.worker import WorkController
 
 from clusterkit.runtime.compat.amqp import wire
 from clusterkit.runtime.compat.amqp.prefetch import TaskConsumer
@@ -29,13 +31,6 @@ from clusterkit.runtime.worker.node.autosize import Bounds, Sizer
 from clusterkit.runtime.worker.node.workload import Host, Observed, Process, measure
 from clusterkit.runtime.worker.protocols import Prefetching, is_consuming
 from clusterkit.runtime.worker.settle.requeue import unacknowledged_by_tag
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from celery import Celery
-    from celery.worker import WorkController
-
 
 logger = get_logger(__name__)
 

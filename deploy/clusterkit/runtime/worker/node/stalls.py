@@ -9,18 +9,15 @@ from __future__ import annotations
 import math
 import time
 from statistics import median_high
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery.worker import state
 
 from clusterkit.runtime.compat.internals import snapshot
-from clusterkit.runtime.contract.counters import BOUNDS, Histogram
+from clusterkit.runtime.contract.counters import BOUNDS, Counts, Histogram, Report, Stall
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import RUN_TIMES
 from clusterkit.runtime.core.config import profiles
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.counters import Counts, Report, Stall
 
 #: Run times are kept for five full weeks, which covers a monthly task. An outlier is forgotten after that.
 _WEEK, _WEEKS = 7 * 86_400, 6

@@ -9,11 +9,11 @@ It also leaves out Celery's binding of the task exchange, which would lead tasks
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
 
 from amqp.exceptions import NotFound
 from celery.utils.log import get_logger
-from celery.worker.consumer import delayed_delivery
+from celery.worker.consumer import Consumer, delayed_delivery
+from kombu import Connection, Queue
 from kombu.common import Broadcast
 from kombu.transport.native_delayed_delivery import (
     bind_queue_to_native_delayed_delivery_exchange,
@@ -21,10 +21,6 @@ from kombu.transport.native_delayed_delivery import (
 )
 
 from clusterkit.runtime.contract.queues import DUE_EXCHANGE, EXCHANGE
-
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
-    from kombu import Connection, Queue
 
 logger = get_logger(__name__)
 

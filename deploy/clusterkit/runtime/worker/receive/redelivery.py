@@ -10,9 +10,12 @@ example because the store was down, the flag stays set.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
+from celery import Celery
 from celery.utils.log import get_logger
+from kombu import Message
 from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.results import publish_ids
@@ -22,12 +25,6 @@ from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.backoff import Backoff
 from clusterkit.runtime.core.store import backend
 from clusterkit.runtime.core.store.connection import store_client
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from celery import Celery
-    from kombu import Message
 
 logger = get_logger(__name__)
 

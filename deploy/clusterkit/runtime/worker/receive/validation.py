@@ -19,11 +19,12 @@ import threading
 from collections.abc import Callable, Mapping
 from datetime import MAXYEAR, datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery.app.task import Context
 from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
+from kombu import Message
 
 from clusterkit.runtime.contract import custom_properties, parameters
 from clusterkit.runtime.contract.headers import (
@@ -39,9 +40,6 @@ from clusterkit.runtime.contract.headers import (
     UNREADABLE,
 )
 from clusterkit.runtime.core.config import task_keys
-
-if TYPE_CHECKING:
-    from kombu import Message
 
 #: args, kwargs and embed (callbacks, errbacks, chain, chord) of message protocol 2.
 BODY_PARTS: Final = 3

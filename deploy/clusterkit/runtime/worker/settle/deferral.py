@@ -15,7 +15,8 @@ import contextlib
 import functools
 import math
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from celery.utils.log import get_logger
 
@@ -24,15 +25,11 @@ from clusterkit.runtime.contract import parameters, workflow
 from clusterkit.runtime.contract.attempts import LONGEST_NAME
 from clusterkit.runtime.contract.headers import DEFERRED, REDELIVERED, RELEASE, TURN, Headers, extended
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, named
+from clusterkit.runtime.core.config import call_binding
 from clusterkit.runtime.core.config.call_binding import Parameters
 from clusterkit.runtime.core.publish import sender
 from clusterkit.runtime.core.task_counters import counters
 from clusterkit.runtime.worker.settle import failed_tasks
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from clusterkit.runtime.core.config import call_binding
 
 logger = get_logger(__name__)
 

@@ -10,14 +10,17 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
+from billiard.einfo import ExceptionInfo
 from celery.exceptions import Ignore, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.utils.serialization import get_pickled_exception
 from celery.utils.time import maybe_make_aware
+from kombu import Message
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.internals import exception_of
@@ -31,12 +34,6 @@ from clusterkit.runtime.core.store import periodic_runs, rejections
 from clusterkit.runtime.core.task_counters import counters, sender_of
 from clusterkit.runtime.masking import error_texts, masker, shortening
 from clusterkit.runtime.worker.settle import failed_tasks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from billiard.einfo import ExceptionInfo
-    from kombu import Message
 
 logger = get_logger(__name__)
 

@@ -26,14 +26,15 @@ import time
 from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import amqp
 from amqp.exceptions import MessageNacked
+from celery import Celery
 from celery.concurrency import solo
 from celery.utils.log import get_logger
 from celery.worker import state
-from kombu import Producer
+from kombu import Connection, Message, Producer
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime.compat.amqp import confirms
@@ -49,10 +50,6 @@ from clusterkit.runtime.core.store import rejections
 from clusterkit.runtime.masking import masker
 from clusterkit.runtime.util import forks
 from clusterkit.runtime.worker.settle import republish
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from kombu import Connection, Message
 
 logger = get_logger(__name__)
 

@@ -8,10 +8,12 @@ whole worker (celery #10462). `wrappers` applies these helpers to every task on 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 from celery import states
+from celery.app.task import Context
 from celery.app.trace import TraceInfo, trace_ok_t
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import Reject, Retry, WorkerTerminate
@@ -26,11 +28,6 @@ from clusterkit.runtime.compat.worker import green_pools
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.core.publish import retries
 from clusterkit.runtime.core.store.backend import Backend
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from celery.app.task import Context
 
 logger = get_logger(__name__)
 

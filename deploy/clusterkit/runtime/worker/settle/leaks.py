@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from celery import bootsteps
 from celery.utils.log import get_logger
@@ -19,10 +19,8 @@ from celery.worker.state import active_requests, reserved_requests, task_ready
 from clusterkit.runtime.compat.internals import snapshot
 from clusterkit.runtime.compat.worker import prefork
 from clusterkit.runtime.compat.worker.consumer import slot_waiters
+from clusterkit.runtime.contract.replies import Leak, Leaks, Stats
 from clusterkit.runtime.worker.settle.requeue import Backlog
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.replies import Leak, Leaks, Stats
 
 logger = get_logger(__name__)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests
@@ -17,13 +17,11 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime.compat.internals import cancel_task, snapshot
 from clusterkit.runtime.contract import queue_watch
+from clusterkit.runtime.contract.counters import Pinning
 from clusterkit.runtime.contract.headers import REDELIVERED, TURN, extended
 from clusterkit.runtime.contract.queues import EXCHANGE, named
 from clusterkit.runtime.core.config import capabilities
 from clusterkit.runtime.worker.settle import failed_tasks
-
-if TYPE_CHECKING:
-    from clusterkit.runtime.contract.counters import Pinning
 
 logger = get_logger(__name__)
 

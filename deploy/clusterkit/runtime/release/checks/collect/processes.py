@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import random
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
+
+from celery import Celery
 
 from clusterkit.runtime.worker.node import start_up
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from celery import Celery
 
 _STOP_SIGNALS: Final = (
     "worker_shutting_down",
