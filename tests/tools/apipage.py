@@ -19,7 +19,7 @@ leading underscore: for example, the packages `core`, `worker` and `monitor`."""
 #: Heading -> its modules in `clusterkit.runtime`.
 _SECTIONS: Final = {
     "Connect and wait for results": ["client"],
-    "Submit and wait on an event loop": ["aio"],
+    "Send and wait with asyncio": ["aio"],
     "Submit many tasks": ["bulk"],
     "Run functions with an executor": ["executor", "joblib_backend"],
     "Write command-line scripts": ["script"],
