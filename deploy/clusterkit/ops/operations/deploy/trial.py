@@ -35,7 +35,8 @@ START: Final = "Start"
 _LINES: Final = 9
 #: Frames that would hide the app's own, the release's path, empty lines, carets and routine log entries.
 _NOISE: Final = re.compile(
-    r'(?m)^  File "(<frozen |.*/(site-packages|libraries)/(amqp|celery|click|kombu|redis|vine)/)'
+    r'(?m)^  File "(<frozen |.*/libraries/clusterkit/'
+    r"|.*/(site-packages|libraries)/(amqp|celery|click|kombu|redis|vine)/)"
     r".*\n(    .*\n)*"
     r'|(?<=File ").*/site-packages/|^[ ^~]*\n|^\[.*: INFO/.*\n'
 )
