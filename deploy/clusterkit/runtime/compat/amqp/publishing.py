@@ -96,7 +96,7 @@ def patch_send_task() -> None:
         choose = vars(app).get("clusterkit_send_task")
         return choose(send, app, args, options) if choose else send(app, *args, **options)
 
-    send_task.clusterkit_wraps = send
+    vars(send_task)["clusterkit_wraps"] = send
     celery.Celery.send_task = send_task
 
 
