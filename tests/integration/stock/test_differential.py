@@ -48,7 +48,7 @@ REPORTED = {
     ],
     (PAGE, "delays"): [
         r"(flower|times|log|signals) \w+\.(unfinished.waiting|distant.1) .* -> -$",
-        r'caller \w+\.distant 0: - -> "BadInputError"',
+        r'caller \w+\.distant 0: - -> "DelayTooLongError"',
         r'(request|flower) \w+\.delays.naive \S*eta: "TIME(\+00:00)?" -> "TIME\+',
     ],
     (PAGE, "prefetch"): [
