@@ -166,7 +166,7 @@ def test_a_history_that_is_far_behind_is_a_problem(tmp_path: Path) -> None:
         kombu.Connection(), tmp_path / "history.db", days=7, max_mib=32, reserve_mib=0, arguments=True
     )
     assert thread.problem() == ""
-    thread._until -= 7_200
+    thread._created -= 7_200
     assert re.fullmatch(r"the task history is 12\d minutes behind", thread.problem())
 
 

@@ -38,7 +38,8 @@ def manifest_of(tasks: dict[str, dict[str, Any]] | None = None, **settings: Any)
 
 def found(manifest: Any, **keys: Any) -> dict[str, tuple[str, ...]]:
     cluster = SimpleNamespace(
-        **{"priority_order": "amqp", "force_acks_late": False, "stock": False, "omitted": {}} | keys
+        worker_nodes=[],
+        **{"priority_order": "amqp", "force_acks_late": False, "stock": False, "omitted": {}} | keys,
     )
     own = (rule for rule in RULES.values() if rule.check.__module__ == delivery.__name__)
     return {finding.id: finding.subjects for rule in own if (finding := rule.apply(cluster, manifest))}
