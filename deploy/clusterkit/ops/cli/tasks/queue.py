@@ -26,7 +26,7 @@ commands = command_group("List, pause, resume, dump, load and remove queues.")
 
 @commands.command("list")
 def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Show each queue's tasks and rates, and how long its oldest task has waited.
+    """Show each queue's tasks, rates and wait.
 
     Shows the numbers of Flower's Queues page. Rates are averages of the last minute.
 
