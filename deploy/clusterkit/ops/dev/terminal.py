@@ -62,7 +62,7 @@ class Terminal:
             raise EOFError
 
     def stop_listening(self) -> None:
-        """Let every waiting or later breakpoint continue."""
+        """Resume the tasks that wait at a breakpoint, and skip later breakpoints."""
         self._listener.close()
 
     def close(self) -> None:

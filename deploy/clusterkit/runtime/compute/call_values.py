@@ -310,7 +310,7 @@ def parse(text: str | bytes, attached: attachments.Reader | None = None) -> Any:
 
 
 def _buffer(data: Any) -> Any:
-    """Return the bytes for which the parsed ``data`` stands. A snapshot is opened anew each time."""
+    """Return the bytes for which the parsed ``data`` stands. Each call reopens a snapshot."""
     return data() if callable(data) else data if isinstance(data, memoryview) else binascii.a2b_base64(data)
 
 

@@ -29,7 +29,7 @@ def clock(monkeypatch):
         ),
         pytest.param(min, lambda now, _: now, False, id="steady traffic"),
         pytest.param(lambda now, ttl: int(now < ttl + 10), lambda _, __: 100, False, id="old statistics"),
-        pytest.param(lambda _, __: 5, lambda now, _: 10**6 - now, False, id="the queue is declared anew"),
+        pytest.param(lambda _, __: 5, lambda now, _: 10**6 - now, False, id="the queue is recreated"),
         pytest.param(lambda _, __: 5, lambda _, __: None, False, id="an unknown log"),
     ],
 )

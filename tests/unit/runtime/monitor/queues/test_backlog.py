@@ -96,7 +96,7 @@ class Cluster:
         self.delayed[seconds.bit_length() - 1] = 1
 
     def after(self, seconds: int) -> Wait:
-        """Let time pass, with the measurements and the reviews of a monitor. Return the last measurement."""
+        """Advance the clock, with the measurements and reviews of a monitor. Return the last measurement."""
         for self.now in range(self.now + 1, self.now + seconds + 1):  # noqa: B020
             if not self.now % 5:
                 self._samples.append((self.ready, self.delivered, self.published))
