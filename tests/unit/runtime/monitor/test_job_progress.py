@@ -135,18 +135,20 @@ def test_the_end_follows_from_the_recent_rate(
 
 
 @pytest.mark.parametrize("waves", range(1, 10))
-@pytest.mark.parametrize("ago", [0, 11])
+@pytest.mark.parametrize("ago", [1, 11])
 def test_slow_tasks_that_end_in_waves_have_a_steady_estimate(
     store: Any, job: Job, tmp_path: Path, waves: int, ago: int
 ) -> None:
     """The job has 40 items of 12 s, on 4 slots."""
-    job, began = replace(job, total=40), time.time() - 12 * waves - ago
+    now = time.time()
+    job, began = replace(job, total=40), now - 12 * waves - ago
     events = waiting(job, range(4 * waves, 40))
     for index in range(4 * waves):
         name, start = task_id(job.prefix, index), began + 12 * (index // 4) + index % 4 / 100
         events += [event("started", name, start), event("succeeded", name, start + 12)]
-    ends = job_progress.read(store, record(tmp_path / "history", events), job)["ends"]
-    assert ends in (pytest.approx(began + 120, abs=2), None if began + 120 < time.time() + 1 else 0)
+    history = record(tmp_path / "history", events)
+    with mock.patch.object(job_progress, "time", mock.Mock(time=lambda: now)):
+        assert job_progress.read(store, history, job)["ends"] == pytest.approx(began + 120, abs=0.5)
 
 
 @pytest.mark.parametrize(
