@@ -50,7 +50,7 @@ LIVE = {
     "queues": {name: {} for name in QUEUES},
     "worker_nodes": [{"name": "all", "pool": "prefork", "queues": QUEUES, "concurrency": 2}],
 }
-pytestmark = pytest.mark.live_services("flower")
+pytestmark = pytest.mark.live_services("flower", "metrics")
 #: Seconds for which the page may show what the ledger had earlier, and by which the two may differ then.
 LATENCY, TOLERANCE = 12, 3
 
@@ -163,7 +163,7 @@ def plan(run: Run) -> None:
     for number in range(12):
         run.at(number * chance.uniform(1, 2), run.send, "key", "one", chance.uniform(6, 12))
         run.at(number * 8, run.send, "paused", "plain", 0.01)
-        run.at(5, run.send, "delay", "plain", 0.01, countdown=32)  # a stall releases all its tasks at once
+        run.at(number * 6, run.send, "delay", "plain", 0.01, countdown=32)
         run.at(number * 7, run.send, "io", "plain", 0.01)
         run.at(number * 5, run.send_foreign, "cpu", 30)
     for _ in range(200):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.contract.store_keys import WAITS
+from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.history import waiting
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.queues import backlog, health, statistics
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     import redis
 
     from clusterkit.runtime.monitor.history.queries import History
-    from clusterkit.runtime.monitor.observe import Broker
     from clusterkit.runtime.monitor.queues.statistics import Queue
 
 logger = logging.getLogger(__name__)
@@ -49,9 +49,13 @@ _DEFERRALS: Final = {"Deferred: ": "release", "is rate-limited": "rate", "waits 
 class WaitMeter:
     """Measures the waits of the task queues ``names``, and keeps them in the result ``store``."""
 
-    def __init__(self, store: redis.Redis, broker: Broker, history: History, names: Collection[str]) -> None:
+    def __init__(
+        self, store: redis.Redis, broker: observe.Broker, history: History, names: Collection[str]
+    ) -> None:
         self._store, self._broker, self._history, self._names = store, broker, history, names
         self._readings: deque[tuple[float, Mapping[str, Queue]]] = deque(maxlen=_READINGS)
+        #: Delay queue -> how many it may still have of the messages that the exporter has found overdue.
+        self._stalled: dict[str, int] = {}
 
     def run(self, recorded_until: Callable[[str], float]) -> None:
         """Call `measure` in an endless loop."""
@@ -71,6 +75,7 @@ class WaitMeter:
         The servers' errors propagate.
         """
         queues, earlier = self._broker.queues(), backlog.read(self._store)
+        self._count_stalled(queues)
         self._readings.append((time.monotonic(), queues))
         waits: dict[str, Any] = {}
         for name in self._names:
@@ -79,6 +84,16 @@ class WaitMeter:
             is_late = was_late if wait.seconds is None else wait.seconds > (_CAUGHT_UP if was_late else _LATE)
             waits[name] = asdict(replace(wait, is_late=is_late))
         self._store.set(WAITS, json.dumps(waits), ex=_KEPT)
+
+    def _count_stalled(self, queues: Mapping[str, Queue]) -> None:
+        # The exporter's finding ends when a queue moves again, although its other messages are still late.
+        before = self._readings[-1][1] if self._readings else {}
+        for name in self._stalled.keys() & queues.keys() & before.keys():
+            if queues[name].counted:
+                passed = max(before[name].messages - queues[name].messages, 0)
+                self._stalled[name] = max(self._stalled[name] - passed, 0) if queues[name].messages else 0
+        found = observe.overdue_delays(self._store).by_queue
+        self._stalled |= {name: queues[name].messages for name in found.keys() & queues.keys()}
 
     def _wait(self, queues: Mapping[str, Queue], name: str, until: float) -> Wait:
         queue = queues.get(name)
@@ -110,7 +125,7 @@ class WaitMeter:
         for level in range(DELAY_LEVELS):
             name = f"{DELAY_PREFIX}{level}"
             lengths = [queues[name].messages if name in queues else 0 for queues in readings]
-            overdue[1 << level] = lengths[-1] if lengths == sorted(lengths) else 0
+            overdue[1 << level] = lengths[-1] if lengths == sorted(lengths) else self._stalled.get(name, 0)
         return {
             name: waiting.Room(
                 max(queues[name].ready + health.due_tasks(queues, name) for queues in readings),

@@ -44,7 +44,7 @@ class Room(NamedTuple):
     ready: int
     unacknowledged: int
     overdue: Mapping[int, int]
-    """Seconds of a delay queue -> its length, unless it is shrinking."""
+    """Seconds of a delay queue -> the number of its messages that may be overdue."""
 
 
 class Oldest(NamedTuple):

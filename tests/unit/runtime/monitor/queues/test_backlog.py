@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,6 +15,7 @@ import pytest
 
 from clusterkit.runtime.contract.attempts import Attempt, State
 from clusterkit.runtime.contract.counters import Report
+from clusterkit.runtime.contract.queue_watch import OVERDUE
 from clusterkit.runtime.monitor.catalogue import Facts, diagnose, load
 from clusterkit.runtime.monitor.catalogue.observations import Paused, Queues, Reports
 from clusterkit.runtime.monitor.history import waiting
@@ -36,7 +38,7 @@ class Cluster:
     vhost = "/"
 
     def __init__(self, path: Path) -> None:
-        self.path, self.now, self.lag, self.stored = path, 0, 0, ""
+        self.path, self.now, self.lag, self.stored = path, 0, 0, {}
         self.ready = self.unacknowledged = self.delivered = self.published = 0
         self.delayed: dict[int, int] = {}
         self._samples: list[tuple[int, int, int]] = []
@@ -46,11 +48,11 @@ class Cluster:
         self.writer = Writer(self.path)
         self._meter = WaitMeter(self, self, History(self.path), ["io"])
 
-    def get(self, _key: str) -> str:
-        return self.stored
+    def get(self, key: str) -> str | None:
+        return self.stored.get(key)
 
-    def set(self, _key: str, value: str, **_: int) -> None:
-        self.stored = value
+    def set(self, key: str, value: str, **_: int) -> None:
+        self.stored[key] = value
 
     def queues(self) -> dict[str, Queue]:
         lengths = {f"celery_delayed_{level}": length for level, length in self.delayed.items()}
@@ -156,6 +158,20 @@ def test_a_countdown_in_a_stalled_delay_queue_is_overdue(cluster: Cluster) -> No
     cluster.send("a", countdown=10)
     cluster.delayed = {3: 1}
     assert cluster.after(200) == Wait(190, is_late=True, task="resize", held_by="delay")
+
+
+def test_a_stalled_delay_queue_that_drains_gradually_stays_overdue(cluster: Cluster) -> None:
+    for number in range(10):
+        cluster.send(str(number), countdown=32)
+        cluster.delayed = {5: number + 1}
+        cluster.after(8)
+    cluster.stored[OVERDUE] = json.dumps({"celery_delayed_5": {"messages": 10, "seconds": 30}})
+    assert cluster.after(60).seconds == 108
+    del cluster.stored[OVERDUE]
+    for number in range(9):
+        cluster.delayed[5] -= 1
+        cluster.record(event("started", str(number)))
+        assert cluster.after(8).seconds == 108
 
 
 @pytest.mark.parametrize("countdown", [0, 10])
