@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import socket
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import amqp
 import pytest
@@ -287,6 +289,15 @@ def test_a_real_broker_reports_that_it_serves_and_lists_only_the_clients_listene
     report = Report.parse(printed)
     assert (report.node, report.members, report.connected) == (name, {name}, {name})
     assert report.phase in {Phase.SERVING, Phase.UNKNOWN}  # a query has 3 s, which a busy machine can miss
+
+
+@pytest.mark.component
+def test_flushes_the_files_that_a_real_broker_needs_to_boot(heal: ModuleType) -> None:
+    with contextlib.chdir(SharedBroker().model.home / "rabbitmq"), mock.patch("os.fsync") as fsync:
+        flushed = []
+        fsync.side_effect = lambda handle: flushed.append(Path(f"/proc/self/fd/{handle}").readlink().name)
+        heal.flush_boot_files()
+    assert {"feature_flags", "rabbit_serial"} <= {name.rpartition("-")[2] for name in flushed}
 
 
 @pytest.mark.component

@@ -15,6 +15,8 @@
   letters (rabbitmq-server #16203, fixed in 4.2.7 and 4.3.1). This script starts it, as an election would.
 * The supervisor of those processes exits for good after repeated crashes (rabbitmq-server #16652). Each queue
   member that then becomes a leader on the node crashes too. This script restarts the node.
+* RabbitMQ does not flush some files that it needs to boot, so a power cut can leave them empty. This script
+  flushes them.
 
 The `rabbitmq` role runs this script next to each node. Environment variables: NODE (the local node), URL,
 USER and PASSWORD (for the management API), CA (a file, or empty), COMMAND (rabbitmqctl), REPLICATED
@@ -58,6 +60,8 @@ MAX_BACK_OFF = 3600.0
 FULL, AFTERMATH = 64 * 2**20, 900.0
 # A file in the node's directory, which `_RESUME_FORWARDING` writes for as long as the supervisor is missing.
 NO_FORWARDING = "no-forwarding"
+# The files in `data` that RabbitMQ needs to boot.
+BOOT_FILES = ("*-feature_flags", "*/cluster_nodes.config", "*/node-type.txt", "*/rabbit_serial")
 
 _REACHABLE = (
     "Running = [atom_to_list(N) || N <- nodes(), rpc:call(N, rabbit, is_running, []) == true],"
@@ -382,11 +386,19 @@ def remember_peers(running: set[str] | frozenset[str]) -> None:
             durable.flush(path.parent)
 
 
+def flush_boot_files() -> None:
+    """Flush `BOOT_FILES`, which costs next to nothing while they are unchanged."""
+    with contextlib.suppress(OSError):  # the node may be replacing one, and the next check follows soon
+        files = [file for pattern in BOOT_FILES for file in Path("data").glob(pattern)]
+        durable.flush(*files, *{file.parent for file in files})
+
+
 def watch(environment: dict[str, str]) -> None:
     """Check the local RabbitMQ node every 10 seconds, forever."""
     healer = Healer(environment)
     while True:
         time.sleep(INTERVAL)
+        flush_boot_files()
         healer.check()
 
 
