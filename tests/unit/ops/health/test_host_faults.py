@@ -1,5 +1,6 @@
 """What a host says about itself, and a cluster that recovers. `cluster/test_diagnoses.py` has real faults."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -99,6 +100,12 @@ def test_a_boot_explains_symptoms_for_a_while_unless_a_service_is_stopped(age, s
     assert diagnose(Facts(*facts, Unreachable({"results": "no answer"})))[0].id == expected
 
 
+def test_a_boot_does_not_explain_a_stopped_service_of_another_host():
+    setup = replace(SETUP, groups=SETUP.groups | {"workers": HOSTS})
+    facts = Facts(setup, Boots({"h1": 30}), on_hosts("valkey", "running", "stopped", "running"))
+    assert [finding.id for finding in diagnose(facts)] == ["service-down"]
+
+
 def test_a_boot_is_no_problem_if_its_symptoms_have_another_cause():
     facts = (SETUP, Boots({"h1": 30}), on_hosts("rabbitmq", *["running"] * 3), Phases({"h1": Phase.PAUSED}))
     (finding,) = diagnose(Facts(*facts, Unreachable({"brokers": "no answer"})))
@@ -113,6 +120,13 @@ def test_a_broker_that_has_just_started_is_not_cut_off(uptime, expected):
     phases = Phases(dict.fromkeys(HOSTS, Phase.SERVING))
     (finding,) = diagnose(Facts(SETUP, nodes, phases, on_hosts("rabbitmq", *["running"] * 3, uptime=uptime)))
     assert finding.id == expected
+
+
+def test_no_master_is_lost_if_all_stores_are_stopped():
+    stores = {host: Store(host, StorePhase.SILENT) for host in HOSTS}
+    sentinels = tuple(Sentinel(host, "h1", 1, is_master_down=True) for host in HOSTS)
+    facts = Facts(SETUP, Stores(stores, sentinels), on_hosts("valkey", *["stopped"] * 3))
+    assert {finding.id for finding in diagnose(facts)} == {"service-down"}
 
 
 @pytest.mark.parametrize(

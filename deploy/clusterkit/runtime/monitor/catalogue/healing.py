@@ -47,7 +47,7 @@ def hosts_booting(facts: Facts) -> Iterator[Finding]:
         return
     affects = {*booted, *(group for group in ("brokers", "results") if booted.keys() & {*setup.group(group)})}
     if "brokers" in affects:  # the nodes of all hosts reconnect
-        affects |= {*setup.queues, NOTIFICATIONS, *setup.group("workers")}
+        affects |= {*setup.queues, NOTIFICATIONS, *setup.group("workers")} - stuck
     if booted.keys() & {*setup.group("schedulers"), *setup.group("results")}:
         affects.add("scheduler")
     unexplained = diagnose(facts, (other for other in ENTRIES.values() if other.id != "hosts-booting"))

@@ -112,8 +112,9 @@ def _describe_loss(stores: Stores, election: Election) -> str:
 def store_master_lost(facts: Facts) -> Iterator[Finding]:
     """The result store's master is down, and its replicas have restarted, so Sentinel promotes none."""
     stores = facts[Stores]
-    if not (election := stores.election):
-        return
+    election = stores.election
+    if not election or all(store.phase is Phase.SILENT for store in stores.by_host.values()):
+        return  # without any server, the stopped services are the cause
     host = stores.host_of(election.master)
     remedy: Remedy = facts.setup.repair("--yes").worded(
         "the replicas elect a master by themselves after a minute. To end the wait, run"
