@@ -17,12 +17,12 @@ import functools
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import celery.exceptions
 from amqp.exceptions import AccessRefused
-from celery import Signature, current_app, signals
+from celery import Celery, Signature, current_app, signals
 from celery.result import AsyncResult, ResultSet
 
 from clusterkit.runtime.compat import internals
@@ -32,7 +32,7 @@ from clusterkit.runtime.compat.monitoring import announcer
 from clusterkit.runtime.compat.worker import async_tasks
 from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.asyncio.django_threads import ClosingThreads
-from clusterkit.runtime.core.publish import frames, refusals, retries, sharing, tracing
+from clusterkit.runtime.core.publish import frames, refusals, repeats, retries, sharing, tracing
 from clusterkit.runtime.core.publish.line import Outcome
 from clusterkit.runtime.core.store import awaited
 from clusterkit.runtime.errors import WaitTimeoutError
@@ -59,13 +59,21 @@ async def send(signature: Signature, **options: Any) -> Any:
     """
     if not isinstance(signature, Signature):
         raise TypeError(f"expected a signature, such as add.s(1, 2), not {signature!r}")
-    producer = _deferring_producer(signature, options)
-    if producer is None:
+    app, task = _target(signature, options)
+    if app is None:
         return await _in_thread(functools.partial(signature.apply_async, **options))
     is_child = options.pop("add_to_parent", signature.options.get("add_to_parent", True))
+    pool = app.amqp.producer_pool
+    repeat = repeats.of(app, pool, task, signature, options)
+    if repeat and (copied := repeat.copy(signature)):
+        publish, result = copied
+        with _own_errors(app, connection := pool.connections.connection):
+            await _confirmed(publish, connection, publish.message.notice)
+        return result
+    producer = _DeferringProducer(app, pool)
     result = signature.apply_async(producer=producer, add_to_parent=False, **options)
-    await producer.send_deferred()
-    if is_child and (parent := producer.app.current_worker_task):
+    await producer.send_deferred(lambda publish: repeat and repeat.learn(publish, result))
+    if is_child and (parent := app.current_worker_task):
         parent.add_trail(result)
     return result
 
@@ -182,20 +190,20 @@ async def _in_thread(call: Callable[[], Any]) -> Any:
     return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), run)
 
 
-def _deferring_producer(signature: Signature, options: dict[str, Any]) -> _DeferringProducer | None:
-    """Return a producer with which ``signature`` can be sent on the event loop, or None if it needs a thread.
+def _target(signature: Signature, options: dict[str, Any]) -> tuple[Any, Any]:
+    """Return the app of ``signature``, and its task or that task's name. Both are None if it needs a thread.
 
     A workflow may write to the result store. The app's own ``apply_async`` may block, or handle errors.
     """
     if type(signature) is not Signature or sharing.has_own_connection({**signature.options, **options}):
-        return None
+        return None, None
     try:
         task = signature.type
         app = task.app
     except KeyError:  # sent by name
         task, app = signature.task, signature.app.amqp.app
     if app.conf.task_always_eager:  # read first, because it makes `celery.env` connect the app
-        return None
+        return None, None
     pool = app.amqp.producer_pool
     if (
         type(pool) is not Pool
@@ -205,8 +213,8 @@ def _deferring_producer(signature: Signature, options: dict[str, Any]) -> _Defer
         or frames.has_custom_call(app, task)
         or not sharing.can_share(app, pool)
     ):
-        return None
-    return _DeferringProducer(app, pool)
+        return None, None
+    return app, task
 
 
 class _Serialized(BaseException):
@@ -225,42 +233,50 @@ class _DeferringProducer(sharing.SharingProducer):
         self._details = {name: options[name] for name in ("headers", "exchange", "routing_key")}
         raise _Serialized
 
-    async def send_deferred(self) -> None:
+    async def send_deferred(self, on_serialized: Callable[[sharing.Publish], object]) -> None:
         """Do what `AMQP.wrap_task_sender` and Celery do with the message, but await the confirm."""
         send, name, message, options = self._deferred
-        task_id = message.headers.get("id", "")
-        try:
-            with (
-                internals.library_errors(self.connection),
-                tracing.sending(name, task_id, options["headers"]),
-            ):
-                confirm = retries.expect(name, message.properties.get("correlation_id"))
-                with contextlib.suppress(_Serialized):
-                    send(self, name, message, **options)
-                queue = options.get("queue") or options.get("routing_key")
-                tasks = apps.registered_tasks(self.app)
-                # Now, because other coroutines may change the arguments.
-                notice = announcer.notice(message.headers, getattr(queue, "name", queue), tasks, message.body)
-                await self._confirmed()
-                signals.after_task_publish.send(sender=name, body=message.body, **self._details)
-                if notice:
-                    announcer.send(self.connection, "task-sent", task_id, notice)
-                confirm()
-        except AccessRefused as error:
-            raise refusals.explained(error, self.app) from error
+        with (
+            _own_errors(self.app, self.connection),
+            tracing.sending(name, message.headers.get("id", ""), options["headers"]),
+        ):
+            confirm = retries.expect(name, message.properties.get("correlation_id"))
+            with contextlib.suppress(_Serialized):
+                send(self, name, message, **options)
+            on_serialized(self._message)
+            queue = options.get("queue") or options.get("routing_key")
+            tasks = apps.registered_tasks(self.app)
+            # Now, because other coroutines may change the arguments.
+            notice = announcer.notice(message.headers, getattr(queue, "name", queue), tasks, message.body)
+            await _confirmed(self._message, self.connection, notice)
+            signals.after_task_publish.send(sender=name, body=message.body, **self._details)
+            confirm()
 
-    async def _confirmed(self) -> None:
-        publish = self._message
-        with server_waits.request(), _Wakeup(publish.seconds_left()) as wakeup:
-            call = publish.start(wakeup.notify)
-            try:
-                # After the other callbacks of this iteration, so that one write carries all their messages.
-                asyncio.get_running_loop().call_soon(publish.line.wake)
-                await wakeup.future
-            finally:
-                call.is_withdrawn = True
-            outcome = call.outcome
-            if outcome is Outcome.HANDED_BACK:
-                await _in_thread(functools.partial(publish.finish, call, outcome))
-            else:
-                publish.finish(call, outcome)
+
+@contextlib.contextmanager
+def _own_errors(app: Celery, connection: Any) -> Iterator[None]:
+    """Raise the errors of the block as ``apply_async`` would."""
+    try:
+        with internals.library_errors(connection):
+            yield
+    except AccessRefused as error:
+        raise refusals.explained(error, app) from error
+
+
+async def _confirmed(publish: sharing.Publish, connection: Any, notice: dict[str, Any] | None) -> None:
+    """Send a message and await its confirm. Then send its ``notice`` to the broker of ``connection``."""
+    with server_waits.request(), _Wakeup(publish.seconds_left()) as wakeup:
+        call = publish.start(wakeup.notify)
+        try:
+            # After the other callbacks of this iteration, so that one write carries all their messages.
+            asyncio.get_running_loop().call_soon(publish.line.wake)
+            await wakeup.future
+        finally:
+            call.is_withdrawn = True
+        outcome = call.outcome
+        if outcome is Outcome.HANDED_BACK:
+            await _in_thread(functools.partial(publish.finish, call, outcome))
+        else:
+            publish.finish(call, outcome)
+    if notice:
+        announcer.send(connection, "task-sent", notice["uuid"], notice)

@@ -7,6 +7,7 @@ from typing import Any
 
 import billiard.common
 import billiard.einfo
+import celery.app.base
 from amqp import Message, spec
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
@@ -57,6 +58,11 @@ def cached_value(result: AsyncResult) -> Any:
 def argument_check(task: Any) -> Any:
     """Return the empty function with which ``apply_async`` checks the arguments of ``task``, or None."""
     return getattr(task, "__header__", None) if getattr(task, "typing", False) else None
+
+
+def new_task_id() -> str:
+    """Return an id from the function that ``send_task`` calls, which an app may have replaced."""
+    return celery.app.base.uuid()
 
 
 def converts_arguments(task: Any) -> bool:

@@ -81,6 +81,7 @@ class Pool(kombu.pools.ProducerPool):
         #: One object for each ``send_task`` in progress.
         self.calls: set[object] = set()
         self.lines: dict[Any, Any] = {}
+        self.repeats: dict[Any, Any] = {}
 
     def is_in_use(self) -> bool:
         """Return whether any producer is acquired."""

@@ -61,6 +61,11 @@ class Captured:
     is_mandatory: bool
     is_immediate: bool
 
+    @property
+    def depends_on_clock(self) -> bool:
+        """Whether the headers, the routing key or the expiration would differ in a later message."""
+        return bool(self.content.headers.get("eta") or self.content.headers.get("expires"))
+
     def encoded(self, number: int) -> Message:
         """Return this message with its AMQP properties and body as bytes, ready to publish."""
         content = self.content
@@ -221,7 +226,7 @@ class Maker:
         self._origin = origin
         self._connection = app.connection_for_write()
         self._largest = size_limits.largest(app)
-        self._template: _Template | None = None
+        self._template: Template | None = None
         #: False once a call has been unfit for a template. Celery then builds all further messages.
         self._may_copy = True
         self.declare: list[Any] = []
@@ -248,14 +253,13 @@ class Maker:
                 check(*args, **kwargs)
             return self._template.message(number, task_id, args or (), kwargs)
         self._template = None
-        conditions = _Conditions(self._app, self._task, self._options)
+        conditions = Conditions(self._app, self._task, self._options)
         self._may_copy = conditions.allow_template()
         first = self._capture(task_id, args, kwargs)
         message = first.to_message(self._app, number)
-        if first.content.headers.get("eta") or first.content.headers.get("expires"):
-            self._may_copy = False  # the headers, the routing key or the expiration depend on the clock
+        self._may_copy = self._may_copy and not first.depends_on_clock
         if self._may_copy:
-            self._template = _Template(self._app, first, self._options, conditions)
+            self._template = Template(self._app, first, self._options, conditions)
         return message
 
     def _capture(self, task_id: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Captured:
@@ -284,7 +288,7 @@ def has_custom_call(app: Celery, task: celery.Task | str) -> bool:
     return not all(map(is_library, calls))
 
 
-class _Conditions:
+class Conditions:
     """All that a message depends on, besides the call's id, its arguments and the clock."""
 
     def __init__(self, app: Celery, task: celery.Task | str, options: Mapping[str, Any]) -> None:
@@ -329,11 +333,11 @@ class _Conditions:
             return None
 
 
-class _Template:
+class Template:
     """The encoded properties and headers of a message, with a gap for each value that varies."""
 
     def __init__(
-        self, app: Celery, first: Captured, options: Mapping[str, Any], conditions: _Conditions
+        self, app: Celery, first: Captured, options: Mapping[str, Any], conditions: Conditions
     ) -> None:
         self.conditions = conditions
         self._first, self._tasks = first, apps.registered_tasks(app)
@@ -383,6 +387,7 @@ class _Template:
             _encoded(body, encoding),
             self._priority,
             notice=notice,
+            headers=headers,
         )
 
 

@@ -84,6 +84,8 @@ class Message:
     notice: dict[str, Any] | None = None
     #: The headers, the routing key and the unserialized body, unless the message is a copy of a template.
     source: Any = None
+    #: The headers of a copy of a template.
+    headers: Any = None
 
 
 class Outcomes(Protocol):

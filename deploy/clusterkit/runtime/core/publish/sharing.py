@@ -29,6 +29,7 @@ from clusterkit.runtime.core import server_waits
 from clusterkit.runtime.core.publish import connecting, frames
 from clusterkit.runtime.core.publish.deadline import timeout_error
 from clusterkit.runtime.core.publish.line import Call, Line, Outcome
+from clusterkit.runtime.core.publish.pipeline import Message
 from clusterkit.runtime.core.publish.producer import AMQP
 
 logger = get_logger(__name__)
@@ -88,21 +89,33 @@ def can_share(app: Celery, pool: Pool) -> bool:
 class Publish:
     """A serialized message of ``app``, on its way through a line. ``seconds`` is its deadline, if any."""
 
-    def __init__(
-        self, app: Celery, pool: Pool, captured: frames.Captured, seconds: float | None, *, retry: bool
+    def __init__(  # noqa: PLR0913
+        self,
+        app: Celery,
+        pool: Pool,
+        captured: frames.Captured,
+        message: Message,
+        seconds: float | None,
+        *,
+        retry: bool,
     ) -> None:
-        self._pool, self._captured, self._seconds, self._retry = pool, captured, seconds, retry
+        self.captured, self.message = captured, message
+        self._app, self._pool, self._seconds, self._retry = app, pool, seconds, retry
         self._give_up_at = time.monotonic() + (seconds or math.inf)
-        self.message = captured.encoded(0)
         frames.check_size(self.message, captured.content.headers.get("task"), size_limits.largest(app))
         # A greenlet runs only while its native thread does, so each such thread needs its own line.
         thread = 0 if isinstance(time.sleep, BuiltinFunctionType) else threading.get_native_id()
         key = (thread, len(self.message.body) >= _LARGE)
         self.line: Line = pool.lines.get(key) or pool.lines.setdefault(key, _new_line(app))
 
+    def with_message(self, message: Message, captured: frames.Captured | None = None) -> Publish:
+        """Return the publish of ``message``, a copy of this one's template, with a deadline of its own."""
+        captured = captured or self.captured
+        return Publish(self._app, self._pool, captured, message, self._seconds, retry=self._retry)
+
     def start(self, notify: Callable[[], object]) -> Call:
         """Queue the message on the line, whose thread calls ``notify`` when the call has an outcome."""
-        captured = self._captured
+        captured = self.captured
         declare = tuple(entity for entity in captured.declare if not getattr(entity, "no_declare", False))
         destination = (captured.exchange, DELAY.sub("", captured.routing_key), declare)
         call = Call(self.message, destination, self._give_up_at if self._retry else 0, notify)
@@ -130,8 +143,10 @@ class Publish:
             raise timeout_error(problem, refusal, self._seconds, of_task=True) from problem
 
     def _publish_alone(self) -> None:
-        captured = self._captured
+        captured = self.captured
         options = dict(captured.content.properties)
+        if self.message.headers:
+            options |= {"application_headers": dict(self.message.headers), "correlation_id": self.message.id}
         if expiration := options.get("expiration"):
             options["expiration"] = int(expiration) / 1000
         try:
@@ -172,7 +187,8 @@ class SharingProducer(frames.CapturingProducer):
         """Return the message that `publish` would send."""
         seconds = options.get("timeout") or self.app.conf.get("clusterkit_publish_deadline")
         super().publish(body, *args, **options)
-        return Publish(self.app, self._pool, self.captured.pop(), seconds, retry=bool(options.get("retry")))
+        captured, retry = self.captured.pop(), bool(options.get("retry"))
+        return Publish(self.app, self._pool, captured, captured.encoded(0), seconds, retry=retry)
 
     def publish(self, body: Any, *args: Any, **options: Any) -> None:
         """Publish ``body``, and wait for the confirm. The errors are those of a pooled producer."""

@@ -18,6 +18,7 @@ from unittest import mock
 import pytest
 from amqp import ChannelError
 from celery import Celery, Task, chord, group, signals
+from celery.app.routes import MapRoute
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from kombu.exceptions import DecodeError, EncodeError
@@ -117,6 +118,74 @@ def test_sends_and_announces_the_same_as_a_call_that_is_alone(
         assert not app.producer_pool.lines
         assert observed(send) == alone
     assert len(app.producer_pool.lines) == 2, "one for small messages, and one for large ones"
+
+
+def test_a_repeated_call_sends_and_announces_the_same_from_its_template(
+    faults: Faults, app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def observed(send: Send) -> list[str]:
+        seen = list[str]()
+
+        def announce(_connection: Any, _kind: str, _id: str, fields: dict[str, Any]) -> None:
+            seen.append(repr(fields | {"published": 0}))
+
+        def repeat(signature: Any, **options: Any) -> None:
+            for number in range(4):
+                again = signature.clone()
+                again.args = (number, *signature.args[1:]) if signature.args else ()
+                result = send(again, **options)
+                seen.append(repr((type(result), result.id, result.ignored, result.parent)))
+
+        def add_header(headers: Any, **_: Any) -> None:
+            headers["tenant"] = "a"
+
+        monkeypatch.setattr(announcer, "send", announce)
+        for signature in generated(app):
+            if signature.options.get("serializer") != "latin":
+                repeat(signature)
+        one, tags = app.tasks["one"].s(0), ["a"]
+        for options in ({"compression": "zlib"}, {"queue": "cpu", "priority": 3}, {"ignore_result": True}):
+            repeat(app.signature("elsewhere", [0, "x" * 2**17], app=app), **options)
+        repeat(one, headers={"tags": tags})
+        tags.append("b")
+        repeat(one, headers={"tags": ["a"]})
+        repeat(one)
+        with receiving(signals.before_task_publish, add_header):
+            repeat(one)
+        repeat(app.signature("elsewhere", [0], app=app))
+        with mock.patch.object(app.amqp.router, "routes", [MapRoute({"elsewhere": "cpu"})]):
+            repeat(app.signature("elsewhere", [0], app=app))
+        found = [message for queue in ("default", "cpu") for message in taken(faults, queue)]
+        for message in found:
+            assert message.headers.pop(SENT)
+            message.properties.update(expiration="expiration" in message.properties)
+        return anonymous([*seen, *(repr((message.properties, message.body)) for message in found)])
+
+    plain = observed(lambda signature, **options: signature.apply_async(**options))
+    with mock.patch.object(
+        frames.Template, "message", autospec=True, side_effect=frames.Template.message
+    ) as copy:
+        assert observed(awaited) == plain
+    assert copy.call_count > 10
+
+
+def test_a_copy_of_a_template_has_its_own_errors_and_is_sent_alone_as_it_was(
+    faults: Faults, app: Any
+) -> None:
+    @app.task(name="strict", shared=False)
+    def one(number: Any) -> None: ...
+
+    for number in range(3):
+        awaited(one.s(number))
+    with pytest.raises(TypeError):
+        awaited(one.s(*range(9)))
+    with pytest.raises(EncodeError):
+        awaited(one.s(object()))
+    with mock.patch.object(line.Line, "add", lambda _, call: call.end(line.Outcome.HANDED_BACK)):
+        result = awaited(one.s(7))
+    *_, before, last = taken(faults)
+    assert (last.headers["id"], last.properties["correlation_id"]) == (result.id, result.id)
+    assert (last.headers["argsrepr"], last.headers.keys()) == ("(7,)", before.headers.keys())
 
 
 @both_ways

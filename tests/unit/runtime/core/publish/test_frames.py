@@ -224,8 +224,8 @@ def run(seed: str, *, in_bulk: bool) -> list[Any]:
 
 
 def test_generated_programs_send_and_observe_the_same_as_with_celery(monkeypatch: pytest.MonkeyPatch) -> None:
-    copies, copy = itertools.count(), frames._Template.message
-    monkeypatch.setattr(frames._Template, "message", lambda *call: (next(copies), copy(*call))[1])
+    copies, copy = itertools.count(), frames.Template.message
+    monkeypatch.setattr(frames.Template, "message", lambda *call: (next(copies), copy(*call))[1])
     for number in range(150):
         seed = f"{os.environ.get('TEST_SEED', '0')}-{number}"
         assert run(seed, in_bulk=True) == run(seed, in_bulk=False), seed
