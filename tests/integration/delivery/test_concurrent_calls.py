@@ -19,10 +19,11 @@ from celery import Celery
 from clusterkit.runtime import aio, configure
 from clusterkit.runtime.configuration import join, set_publish_deadline
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from tests.support.clusters import faults
+from tests.support.clusters import faults, livecluster
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
-from tests.support.harness import WAIT_TIMEOUT, eventually
+from tests.support.harness import WAIT_TIMEOUT, eventually, suspended
+from tests.support.servers import sharedbroker, storehosts
 
 pytestmark = pytest.mark.alone
 LIVE = {"queues": {"default": {}, "cpu": {}, "io": {"max_length": 1}}, "has_delays": False}
@@ -135,3 +136,24 @@ def test_each_of_64_concurrent_calls_has_its_own_outcome(live: LiveCluster, tmp_
         relay = ledger.app.send_task("relay", timeout=WAIT_TIMEOUT)
         assert relay.get(WAIT_TIMEOUT) == [["task", relay.id], [["member", relay.id]]]
         assert len(relay.children) == 2
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_no_call_is_lost_or_hangs_while_the_servers_fail(tmp_path: Path) -> None:
+    with (
+        sharedbroker.private(tmp_path / "broker") as broker,
+        livecluster.running(tmp_path, broker, **LIVE) as live,
+        storehosts.running(tmp_path / "stores") as stores,
+        worker(live, tmp_path, stores.used_by),
+    ):
+        ledger = Ledger(stores.used_by(live.file("producer")))
+        with ledger.calling():
+            eventually(lambda: "full" in str(ledger.raised), what="the queue `io` is full")
+            ledger.undergo(broker.killed())
+            ledger.undergo(suspended(broker.processes()))
+            ledger.undergo(live.memory_alarm())
+            stores.cut(master := stores.settle(*stores.names))
+            assert stores.settle(*set(stores.names) - {master}) != master
+            ledger.wait_for(ledger.returned, 200)
+        ledger.check(live, tmp_path / "runs")

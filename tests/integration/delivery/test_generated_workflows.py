@@ -22,7 +22,7 @@ from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 from tests.support.harness import WAIT_TIMEOUT, eventually, kill
 from tests.support.stock import differences, programs
-from tests.support.stock.sidebyside import Kit, Side, documented
+from tests.support.stock.sidebyside import ExportedKit, Kit, Side, documented
 
 LIVE = everypool.LIVE
 pytestmark = [pytest.mark.alone, pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")]
@@ -161,21 +161,21 @@ def test_no_generated_workflow_is_stuck_or_wrong_under_kills(
 
 
 @pytest.mark.parametrize(
-    ("pool", "variant", "count"),
+    ("pool", "variant", "count", "side"),
     [
-        pytest.param("prefork", "none", 200, marks=pytest.mark.gate),
-        pytest.param("prefork", "all", 60, marks=pytest.mark.gate),
-        pytest.param("gevent", "prerun", 60, marks=pytest.mark.gate),
-        pytest.param("prefork", "none", 1_500, marks=pytest.mark.long),
-        pytest.param("prefork", "prerun", 700, marks=pytest.mark.long),
-        pytest.param("prefork", "all", 500, marks=pytest.mark.long),
-        pytest.param("prefork", "Task.apply_async", 300, marks=pytest.mark.long),
-        pytest.param("gevent", "none", 500, marks=pytest.mark.long),
-        pytest.param("gevent", "all", 500, marks=pytest.mark.long),
+        pytest.param("prefork", "none", 200, Kit, marks=pytest.mark.gate),
+        pytest.param("prefork", "all", 60, Kit, marks=pytest.mark.gate),
+        pytest.param("gevent", "prerun", 60, ExportedKit, marks=pytest.mark.gate),
+        pytest.param("prefork", "none", 1_500, Kit, marks=pytest.mark.long),
+        pytest.param("prefork", "prerun", 700, ExportedKit, marks=pytest.mark.long),
+        pytest.param("prefork", "all", 500, Kit, marks=pytest.mark.long),
+        pytest.param("prefork", "Task.apply_async", 300, Kit, marks=pytest.mark.long),
+        pytest.param("gevent", "none", 500, Kit, marks=pytest.mark.long),
+        pytest.param("gevent", "all", 500, Kit, marks=pytest.mark.long),
     ],
 )
 def test_generated_programs_behave_as_on_stock_celery(
-    tmp_path: Path, pool: str, variant: str, count: int
+    tmp_path: Path, pool: str, variant: str, count: int, side: type[Kit]
 ) -> None:
     count = int(os.environ.get("TEST_WORKFLOWS") or count)
     seed = f"{workflows.SEED} {pool} {variant}"
@@ -183,7 +183,7 @@ def test_generated_programs_behave_as_on_stock_celery(
     with (
         livecluster.running(tmp_path, **LIVE) as live,
         contextlib.closing(Side(live, tmp_path / "stock", differences.APP)) as stock,
-        contextlib.closing(Kit(live, tmp_path / "kit", differences.APP)) as kit,
+        contextlib.closing(side(live, tmp_path / "kit", differences.APP)) as kit,
     ):
         live.start()
         differing, stats = differences.compare(stock, kit, generated, pool, variant)

@@ -60,6 +60,9 @@ class SharedBroker:
                 self._start()
             self.version = self._wait()
 
+    def processes(self) -> list[psutil.Process]:
+        return processes_of(self._directory / _HOME)
+
     def _start(self) -> None:
         _STARTED.extend(roles.spawn(self._services, service) for service in self._services["services"])
         self._server = _STARTED[-1]
@@ -67,7 +70,7 @@ class SharedBroker:
     def _wait(self) -> str:
         """Wait until the node serves, and return its version."""
         version: str = eventually(self._version, what="the broker serves", every=0.3)
-        for process in processes_of(self._directory / _HOME):
+        for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
                 if "beam" in process.name() and "rabbit" in process.cmdline():  # not a command line tool
                     ESSENTIAL[_name(self._directory)] = process

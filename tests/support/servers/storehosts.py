@@ -9,14 +9,17 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles import valkey
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health.stores import StoreServers
 from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.core.store.connection import store_client
 from clusterkit.runtime.core.store.replication import wait_for_replicas
@@ -26,9 +29,7 @@ from tests.support.inputs import vaults
 from tests.support.servers import resultstore
 from tests.support.servers.ports import free_ports
 from tests.support.servers.resultstore import wait_until
-
-if TYPE_CHECKING:
-    from tests.unit.ops.conftest import Inventory
+from tests.unit.ops.conftest import Inventory
 
 #: Seconds or milliseconds that no test reaches.
 NEVER = 600_000
@@ -37,7 +38,7 @@ NEVER = 600_000
 class StoreHosts:
     """The hosts h1, h2 and so on, of which h1 is the first master. Each has its own folder."""
 
-    def __init__(self, inventory: Inventory, count: int = 3) -> None:
+    def __init__(self, inventory: Inventory, count: int = 3, **settings: str) -> None:
         self.names = [f"h{number + 1}" for number in range(count)]
         hosts = {
             name: {"ansible_host": f"127.0.0.{name[1:]}", "ansible_connection": "local"}
@@ -48,7 +49,7 @@ class StoreHosts:
         }
         inventory.hosts(json.dumps({"results": {"hosts": hosts}, **groups}))
         ports = dict(zip(("results", "sentinel"), free_ports(2), strict=True))
-        inventory.settings(ports=f"ports: {ports}")
+        inventory.settings(**{key: f"{key}: {value}" for key, value in (settings | {"ports": ports}).items()})
         self.cluster, self._root = vaults.writable(inventory.load()), inventory.root
         keys = Credentials.load(self.cluster)
         cluster_files.write_here(self.cluster, keys.secrets, {})
@@ -69,6 +70,13 @@ class StoreHosts:
 
     def folder(self, host: str) -> Path:
         return self._root / host / "valkey"
+
+    def used_by(self, file: ClusterFile) -> ClusterFile:
+        """Return ``file`` with this store, and the login that its role has here."""
+        own = cluster_files.cluster_file(self.cluster, secrets.of(self.cluster), file.role)
+        return replace(
+            file, result_url=own.result_url, result_master=own.result_master, store_ca_file=self.file.ca_file
+        )
 
     def logs(self) -> str:
         """Return the state and the last log lines of all servers, for a failure's message."""
@@ -152,3 +160,15 @@ class StoreHosts:
         """Return the confirmed keys that the store of ``host`` lacks."""
         values = self.run(host, "MGET", *self.confirmed)
         return [key for key, value in zip(self.confirmed, values, strict=True) if value is None]
+
+
+@contextlib.contextmanager
+def running(folder: Path, **settings: str) -> Iterator[StoreHosts]:
+    """Provide three settled hosts, whose Sentinels start a failover after 2 s."""
+    hosts = StoreHosts(Inventory(folder), **settings)
+    try:
+        hosts.boot(*hosts.names)
+        hosts.settle(*hosts.names)
+        yield hosts
+    finally:
+        hosts.cut(*hosts.names)

@@ -21,14 +21,17 @@ from celery.backends import base
 from keptsettings import VARIANTS
 
 from clusterkit.ops.config import cluster_files
+from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
 from tests.support.harness import APP_MODULES, BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, http_get
 from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
 from tests.support.servers.resultstore import wait_until
+from tests.support.stock import stockcelery
 
 #: Variant -> the queues of its worker.
 QUEUES = {"usual": "default,io", "rare": "cpu"}
@@ -286,6 +289,17 @@ class Kit(Side):
         return json.loads(
             subprocess.check_output(command, env=environment, cwd=self.folder, timeout=WAIT_TIMEOUT)
         )
+
+
+class ExportedKit(Kit):
+    """`Kit` with a producer that has only the variables of `celery.env`."""
+
+    def variables(self, role: str) -> dict[str, str]:
+        if role != "producer":
+            return super().variables(role)
+        file = ClusterFile.load(self.folder / "producer.json")
+        exported = stockcelery.export(Producer(name="web"), file, self.folder / "export")
+        return exported | {"PYTHONPATH": f"{exported['PYTHONPATH']}:{self.folder / 'modules'}"}
 
 
 def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
