@@ -11,10 +11,9 @@ from benchwork import work
 from tests.benchmarks.samples import Sample
 from tests.benchmarks.scene import Scene
 from tests.benchmarks.workload import MICRO, Contender, Workload
-from tests.support.inputs import computepackages
+from tests.support.inputs import extrapackages
 
 _QUICK_SHARE = 20
-_packages = functools.cache(computepackages.installed)
 #: The name of an executor in `benchwork.numeric` -> its row, and its guarantees.
 _EXECUTORS = {
     "cluster": ("kit, ClusterExecutor", "confirmed, quorum queues, late ack, results stored"),
@@ -40,7 +39,8 @@ def _measure(  # noqa: PLR0913, PLR0917 - what varies between workloads
 ) -> Sample:
     count = count // _QUICK_SHARE if quick else count
     arguments = map(str, (executor, scene.cores, count, _loops_per_millisecond() * milliseconds, *sizes))
-    variables = {"PYTHONPATH": os.pathsep.join([scene.environment["PYTHONPATH"], str(_packages())])}
+    packages = str(extrapackages.installed("compute"))
+    variables = {"PYTHONPATH": os.pathsep.join([scene.environment["PYTHONPATH"], packages])}
     with scene.nodes(*(["default"] if executor == "cluster" else [])) as workers:
         found = scene.measure(
             "benchwork.numeric", *arguments, workers=workers, itself="itself", environment=variables

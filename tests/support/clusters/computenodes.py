@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY, Workers
 
@@ -23,15 +23,15 @@ def node(  # noqa: PLR0913
     folder: Path,
     *serializers: str,
     pool: str = "prefork",
-    store: dict[str, Any] | None = None,
+    change: Callable[[ClusterFile], ClusterFile] = lambda file: file,
     options: tuple[str, ...] = (),
     **variables: str,
 ) -> Iterator[Workers]:
-    """Run a node of ``queue``. ``store`` has the cluster file's fields for another result store."""
+    """Run a node of ``queue``. ``change`` edits its cluster file."""
     with contextlib.closing(Workers(cluster, queue, folder, "computeapp")) as workers:
         for name in ("numpy", "cloudpickle", "joblib", *(_GEVENT if pool == "gevent" else ())):
             (folder / "modules" / name).symlink_to(next(iter(find_spec(name).submodule_search_locations)))
-        workers.file = replace(workers.file, serializers=serializers, **store or {})
+        workers.file = change(replace(workers.file, serializers=serializers))
         workers.wait_until_ready(launch(workers, f"--pool={pool}", *options, **variables))
         yield workers
 

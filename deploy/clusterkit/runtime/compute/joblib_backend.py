@@ -31,7 +31,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):
     Args:
         app: As for `ClusterExecutor`.
         queue: The queue for the calls. Default: the cluster's default queue.
-        nesting_level: The depth of nested `Parallel` calls, which joblib passes.
+        **options: What joblib passes to a backend that is chosen by name, such as `nesting_level`.
 
     Raises:
         NotCallableError: The inventory does not allow pickle, or cloudpickle is not installed.
@@ -40,10 +40,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):
     default_n_jobs = -1
     supports_retrieve_callback = True
 
-    def __init__(
-        self, *, app: Celery | None = None, queue: str | None = None, nesting_level: int | None = None
-    ) -> None:
-        super().__init__(nesting_level=nesting_level)
+    def __init__(self, *, app: Celery | None = None, queue: str | None = None, **options: Any) -> None:
+        super().__init__(**options)
         self._app, self._queue = client.connected(app), queue
         if call_values.of_sender(self._app) is not call_values.PICKLED:
             raise NotCallableError(
@@ -58,7 +56,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):
         Raises:
             BadInputError: `Parallel` has an `initializer`, which would never run.
         """
-        if options.get("initializer"):
+        if (self.backend_kwargs | options).get("initializer"):
             raise BadInputError(
                 "the cluster's processes are running already, so an initializer would never run",
                 next_step="call it at the start of the function, or from Celery's signal worker_process_init",
