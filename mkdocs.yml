@@ -41,6 +41,7 @@ nav:
       - troubleshooting.md
   - Deploy your app:
       - howto/bring-your-own-app.md
+      - howto/django.md
       - howto/frameworks.md
       - howto/producers.md
       - howto/secrets.md

@@ -131,10 +131,10 @@ def test_the_indexes_list_every_page_once_in_the_order_of_the_sidebar() -> None:
 
 def test_the_manual_stays_short() -> None:
     written = [INDEX, *_listed(INDEX)]
-    assert len(written) <= 46
+    assert len(written) <= 47
     assert sum(len(page.read_text(encoding="utf-8").split()) for page in written) <= 60_000
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 750
-    assert len(list(_links(INDEX))) <= 46
+    assert len(list(_links(INDEX))) <= 47
 
 
 def test_every_guide_that_the_product_names_exists() -> None:

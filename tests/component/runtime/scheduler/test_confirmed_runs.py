@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import gzip
 import json
 import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +30,7 @@ from tests.support.clusters import faults
 from tests.support.clusters.livecluster import LiveCluster
 from tests.support.clusters.workers import ENTRY
 from tests.support.harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from tests.support.servers import sentry
 
 LIVE = {"queues": {"default": {}, "cpu": {"max_length": 1}, "io": {}}}
 BOTH = ["redbeat", "django"]
@@ -267,26 +265,6 @@ def test_django_celery_beat_makes_up_a_crontab_that_is_hours_overdue(beats: Sche
     assert beats.take(1) == ["crontab"]
 
 
-@contextlib.contextmanager
-def sentry() -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """Receive the envelopes of Sentry's SDK. Yield the DSN, and the list of check-ins."""
-    check_ins: list[dict[str, Any]] = []
-
-    class Receiver(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            envelope = gzip.decompress(self.rfile.read(int(self.headers["Content-Length"])))
-            check_ins.extend(json.loads(line) for line in envelope.splitlines() if b'"check_in_id"' in line)
-            self.send_response(200)
-            self.end_headers()
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://key@127.0.0.1:{server.server_port}/1", check_ins
-        finally:
-            server.shutdown()
-
-
 @pytest.mark.parametrize(
     "kind",
     [
@@ -296,7 +274,7 @@ def sentry() -> Iterator[tuple[str, list[dict[str, Any]]]]:
     ],
 )
 def test_sentry_gets_one_check_in_for_each_run(beats: Schedulers) -> None:
-    with sentry() as (dsn, check_ins):
+    with sentry.received('"check_in_id"') as (dsn, check_ins):
         beats.variables |= {"SENTRY_DSN": dsn, "ENTRIES": "after"}
         process = beats.start()
         eventually(beats.report, what="the first tick", needs=[process])

@@ -23,7 +23,7 @@ _REMOVED: Final = frozendict(
     {
         "apps": "give each further app its own cluster, or a broker_url and result_url",
         "autoscale": "let your platform scale external nodes (docs/howto/external-workers.md)",
-        "keep_db_connections": "use PgBouncer (docs/howto/frameworks.md#deploy-a-django-project)",
+        "keep_db_connections": "use PgBouncer (docs/howto/django.md#cautions)",
         "logs": "let syslog-ng send the journal (docs/howto/operate.md#read-logs-and-traces)",
         "outbox": "nothing publishes the tasks in the table clusterkit_outbox; use delay_on_commit",
     }

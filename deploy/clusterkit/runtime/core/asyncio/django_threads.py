@@ -42,7 +42,7 @@ def limit_of(app: Celery) -> int:
     if type(limit) is not int or limit < 1:
         raise BadInputError(
             f"the Celery setting {SETTING} must be a whole number of at least 1, not {limit!r}",
-            next_step="correct it in the app; see docs/howto/frameworks.md#deploy-a-django-project",
+            next_step="correct it in the app; see docs/howto/frameworks.md#use-djangos-orm-in-async-tasks",
         )
     return limit
 
@@ -154,7 +154,7 @@ class TaskThread(Executor):
                 is_logged = True
                 logger.warning(
                     "Task %s waits for a database connection: other tasks hold all that %s allows."
-                    " See docs/howto/frameworks.md#deploy-a-django-project",
+                    " See docs/howto/frameworks.md#use-djangos-orm-in-async-tasks",
                     self._owner,
                     SETTING,
                 )
