@@ -124,7 +124,7 @@ _ROLES: Final = (
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"
         f" (~{schedule_keys.REQUESTS} +sadd +srem +expire) (~{_REVOKED} +zmscore) (~{store_keys.TASKS} +get)"
-        f" (~{store_keys.WAITS} +get +set)"
+        f" (~{store_keys.WAITS} +get +set) (~{queue_watch.OVERDUE} +get)"
         f" (~{_GROUPS}.s +exists)"  # whether the chord of a retried task is still open
         f" (~{schedule_keys.ANSWER}* {_TIMETABLE} +get +exists)",
         _FIND_MASTER,
