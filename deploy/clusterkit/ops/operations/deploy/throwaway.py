@@ -29,8 +29,6 @@ lazy from clusterkit.ops.state.credentials.secrets import Secrets
 HOST: Final = "localhost"
 POLL_INTERVAL: Final = 0.1
 _ADDRESS: Final = "127.0.0.1"
-#: Above the default ports of the `local` and `compose` clusters, and below Linux's ephemeral ports.
-_PORTS: Final = range(29_000, 30_000)
 #: Seconds for the servers to start, and again for the broker to declare the queues.
 _TIMEOUT: Final = 300
 #: Runs a command, and kills its process group when standard input closes: even if this process is killed.
@@ -86,7 +84,7 @@ def copy_of(source: Cluster) -> Iterator[Cluster]:
         raise PreflightError("throwaway servers need Linux", next_step=_STATIC)
     with (
         tempfile.TemporaryDirectory(prefix="clusterkit-check-", ignore_cleanup_errors=True) as folder,
-        reserved_ports(source) as ports,
+        reserved_ports() as ports,
     ):
         changes = {
             **dict.fromkeys(("root", "directory", "home"), Path(folder)),
@@ -155,29 +153,15 @@ def _declare(cluster: Cluster, secrets: Secrets, api: HttpApi) -> str:
 
 
 @contextlib.contextmanager
-def reserved_ports(source: Cluster) -> Iterator[dict[str, int]]:
-    """Reserve consecutive free ports for a temporary cluster, and yield them as ``{name: port}``.
+def reserved_ports() -> Iterator[dict[str, int]]:
+    """Reserve free ports for a temporary cluster, and yield them as ``{name: port}``.
 
-    The ports of the cluster ``source`` are avoided. The port just below the reserved ones stays bound until
-    the ``with`` block ends, which tells other processes that they are taken. Raise `PreflightError` if
-    there are not enough free ports.
+    Each stays bound during the block, so the kernel gives it to no other socket. A server can still listen
+    on it, because nothing else does, and both sockets allow the reuse of their address.
     """
-    size = len(PORT_OFFSETS) + 1
-    taken = set(source.ports.model_dump().values())
-    for first in _PORTS[:-size:size]:
-        block = range(first, first + size)
-        if taken.intersection(block):
-            continue
-        with socket.socket() as marker:
-            try:
-                marker.bind((_ADDRESS, first))
-                for port in block[1:]:
-                    socket.create_server((_ADDRESS, port)).close()
-            except OSError:
-                continue
-            yield dict(zip(PORT_OFFSETS, block[1:], strict=True))
-            return
-    raise PreflightError(
-        f"no {size} consecutive ports are free from {_PORTS[0]} to {_PORTS[-1]}",
-        next_step="run fewer checks and test sessions at once",
-    )
+    with contextlib.ExitStack() as stack:
+        markers = {name: stack.enter_context(socket.socket()) for name in PORT_OFFSETS}
+        for marker in markers.values():
+            marker.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            marker.bind(("", 0))  # BSD allows the reuse only for another address, such as loopback
+        yield {name: marker.getsockname()[1] for name, marker in markers.items()}
