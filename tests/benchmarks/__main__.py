@@ -18,7 +18,19 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.util.suggest import did_you_mean
-from tests.benchmarks import commands, history, machine, replicas, report, scene, sizing, startup
+from tests.benchmarks import (
+    commands,
+    editing,
+    history,
+    machine,
+    pages,
+    replicas,
+    report,
+    scene,
+    sizing,
+    startup,
+    web,
+)
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.everyday import tables, works
 from tests.benchmarks.everyday.systems import Setup
@@ -36,7 +48,9 @@ WORKLOADS = {module.WORKLOAD.name: module.WORKLOAD for module in (publish, drain
     workload.name: workload for workload in dask.WORKLOADS
 }
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
-SEPARATE = (everyday.NAME, startup.NAME, history.NAME, commands.NAME)
+SEPARATE = (everyday.NAME, web.NAME, startup.NAME, history.NAME, pages.NAME, editing.NAME, commands.NAME)
+#: Those of them that start stock Celery too.
+_SYSTEMS = {everyday.NAME, web.NAME}
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
 
@@ -50,18 +64,8 @@ def main() -> None:
     try:
         if options.write:
             machine.refuse_changed(ROOT)
-        if names == [everyday.NAME]:
-            run_everyday(options, console, errors)
-        elif names == [startup.NAME]:
-            run_startup(options, console, errors)
-        elif names == [history.NAME]:
-            run_history(options, console, errors)
-        elif names == [commands.NAME]:
-            run_commands(options, console)
-        elif names == [soak.NAME]:
-            run_soak(options, console, errors)
-        elif names == [replicas.NAME]:
-            run_replicas(options, console, errors)
+        if runner := _RUNNERS.get(names[0]):
+            runner(options, console, errors)
         else:
             run(names, options, console, errors)
     except MeasureError as error:
@@ -76,8 +80,8 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "bench", nargs="*", help=f"{', '.join(SEPARATE + SIZING)}, or any of {', '.join(WORKLOADS)} (default)"
     )
-    parser.add_argument("--work", action="append", help="a workload of everyday, or a set of them")
-    parser.add_argument("--disk", type=float, help="milliseconds to add to each flush in everyday")
+    parser.add_argument("--work", action="append", help="a workload of everyday, or an endpoint of web")
+    parser.add_argument("--disk", type=float, help="milliseconds to add to each flush in everyday and web")
     parser.add_argument("--stores", type=int, choices=(1, 3), help="the result stores of everyday [1]")
     parser.add_argument("--processes", type=int, help="the prefork processes of everyday [2]")
     parser.add_argument("--peer", action="append", help="compare only with this system, such as dramatiq")
@@ -104,11 +108,11 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     _check_sizing(parser, options)
     _check_everyday(parser, options)
     _check_peers(parser, options)
-    if ((options.work or options.no_stock) and separate != everyday.NAME) or (
+    if ((options.work or options.no_stock) and separate not in _SYSTEMS) or (
         options.against and not separate
     ):
         parser.error(
-            "WORK, NOSTOCK and AGAINST need BENCH=everyday; startup, history and commands take AGAINST too"
+            f"WORK and NOSTOCK need BENCH=everyday or web, and AGAINST needs one of {', '.join(SEPARATE)}"
         )
     if options.against:
         options.against = options.against.resolve()
@@ -116,7 +120,11 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
             parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
     if options.repeats is None:
         options.repeats = (
-            1 if separate not in {"", commands.NAME} else 3 if options.bench == [replicas.NAME] else 5
+            1
+            if separate not in {"", commands.NAME, pages.NAME}
+            else 3
+            if options.bench == [replicas.NAME]
+            else 5
         )
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
@@ -124,12 +132,17 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 
 def _check_everyday(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    if options.bench != [everyday.NAME] and {options.disk, options.stores, options.processes} != {None}:
-        parser.error("DISK, STORES and PROCESSES need BENCH=everyday")
+    if _SYSTEMS.isdisjoint(options.bench) and {options.disk, options.stores, options.processes} != {None}:
+        parser.error("DISK, STORES and PROCESSES need BENCH=everyday or web")
     if options.disk is not None and not 0 <= options.disk <= 1_000:
         parser.error(f"DISK has to be from 0 to 1000 milliseconds, not {options.disk:g}")
     if options.processes is not None and options.processes < 1:
         parser.error(f"PROCESSES has to be at least 1, not {options.processes}")
+    if options.bench == [web.NAME]:
+        options.works = options.work or [*web.ENDPOINTS]
+        if unknown := set(options.works) - web.ENDPOINTS.keys():
+            parser.error(f"there is no endpoint {min(unknown)!r}. There are {', '.join(web.ENDPOINTS)}")
+        return
     try:
         options.works = works.select(options.work or works.USUAL)
     except ValueError as error:
@@ -173,17 +186,34 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
         console.print_json(json.dumps(found))
 
 
-def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
-    """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
+def _setup(options: argparse.Namespace) -> tuple[Setup, dict[str, str]]:
+    """Return the systems that the options ask for, and a description of them and of the machine."""
     there = machine.hardware(ROOT)
     chosen = {name: value for name in ("processes", "disk", "stores") if (value := getattr(options, name))}
     setup = Setup(options.port_base, options.against, stock=not options.no_stock, **chosen)
     there |= {
         name: f"{value:g} ms per flush" if name == "disk" else str(value) for name, value in chosen.items()
     }
-    results: list[everyday.Result] = []
     if options.against:
         there["other checkout"] = machine.hardware(options.against)["kit"]
+    return setup, there
+
+
+def run_web(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure web requests, and print their table."""
+    options.processes = options.processes or web.PROCESSES
+    setup, there = _setup(options)
+    with Progress("bench", [web.NAME], errors) as progress:
+        progress.start(web.NAME)
+        repeats = 1 if options.quick else options.repeats
+        results = web.measure(options.works, setup, progress.doing, repeats=repeats)
+    _print(options, console, there, results, web.markdown(results))
+
+
+def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
+    setup, there = _setup(options)
+    results: list[everyday.Result] = []
     found: dict[str, Any] = {"bench": everyday.NAME, "machine": there, "results": []}
     path = ROOT / ".cluster" / f"{time.strftime('%Y%m%d-%H%M%S')}-{everyday.NAME}.json"
     path.parent.mkdir(exist_ok=True)
@@ -230,30 +260,47 @@ def run_startup(options: argparse.Namespace, console: Console, errors: Console) 
 def run_history(options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Measure the task history, and print its table."""
     there = machine.hardware(ROOT)
-    if options.against:
-        there["other checkout"] = machine.hardware(options.against)["kit"]
     results = history.measure(
         functools.partial(errors.out, highlight=False),
         against=options.against,
         repeats=1 if options.quick else options.repeats,
         tasks=5_000 if options.quick else history.TASKS,
     )
-    if options.json:
-        console.print_json(data=[{"bench": history.NAME, "machine": there, "results": results}])
-    else:
-        console.out(history.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+    _print(options, console, there, results, history.markdown(results))
 
 
-def run_commands(options: argparse.Namespace, console: Console) -> None:
-    """Measure short commands, and print their table."""
-    there = machine.hardware(ROOT)
+def run_pages(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure Flower's pages, and print their table."""
+    there, sizes = machine.hardware(ROOT), (1_000, 10_000) if options.quick else pages.SIZES
+    say = functools.partial(errors.out, highlight=False)
+    results = pages.measure(sizes, options.port_base, say, repeats=options.repeats)
+    _print(options, console, there, results, pages.markdown(sizes, results))
+
+
+def run_editing(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure the editing loop, and print its table."""
+    there, say = machine.hardware(ROOT), functools.partial(errors.out, highlight=False)
+    results = editing.measure(options.against, options.port_base, say, repeats=options.repeats)
+    _print(options, console, there, results, editing.markdown(results))
+
+
+def _print(
+    options: argparse.Namespace, console: Console, there: dict[str, str], results: Any, table: str
+) -> None:
+    """Print the ``table`` of a separate benchmark, or its ``results`` as JSON."""
     if options.against:
         there["other checkout"] = machine.hardware(options.against)["kit"]
-    results = commands.measure(options.against, 1 if options.quick else options.repeats, options.port_base)
     if options.json:
-        console.print_json(data=[{"bench": commands.NAME, "machine": there, "results": results}])
+        console.print_json(data=[{"bench": options.bench[0], "machine": there, "results": results}])
     else:
-        console.out(commands.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+        console.out(table, machine.measured(there), sep="\n\n", highlight=False)
+
+
+def run_commands(options: argparse.Namespace, console: Console, _errors: Console) -> None:
+    """Measure short commands, and print their table."""
+    there = machine.hardware(ROOT)
+    results = commands.measure(options.against, 1 if options.quick else options.repeats, options.port_base)
+    _print(options, console, there, results, commands.markdown(results))
 
 
 def run_soak(options: argparse.Namespace, console: Console, errors: Console) -> None:
@@ -299,6 +346,18 @@ def keep(found: dict[str, Any], directory: Path) -> None:
     path = directory / f"{stamp}-{found['bench']}.json"
     path.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
 
+
+_RUNNERS = {
+    everyday.NAME: run_everyday,
+    web.NAME: run_web,
+    startup.NAME: run_startup,
+    history.NAME: run_history,
+    pages.NAME: run_pages,
+    editing.NAME: run_editing,
+    commands.NAME: run_commands,
+    soak.NAME: run_soak,
+    replicas.NAME: run_replicas,
+}
 
 if __name__ == "__main__":
     main()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,11 +11,9 @@ from typing import Final
 from tests.benchmarks.everyday import systems
 from tests.benchmarks.everyday.systems import KIT, Setup, System
 from tests.benchmarks.everyday.works import Work
-from tests.benchmarks.processes import cpu_seconds, in_turn
+from tests.benchmarks.processes import in_turn
 
 NAME: Final = "everyday"
-#: A system is idle if it uses less than this share of a core for `_IDLE_FOR` seconds.
-_IDLE, _IDLE_FOR, _IDLE_WITHIN = 0.25, 0.25, 60.0
 #: Seconds after which a producer is killed.
 _LONGEST: Final = 600.0
 _QUICK: Final = 100
@@ -78,7 +75,7 @@ def _run_once(name: str, work: Work, system: System, log: Path) -> Result:
         system.processes,
         log,
         "producer",
-        settle=lambda is_done: _wait_until_idle(system, is_done=is_done),
+        settle=lambda is_done: systems.wait_until_idle(system, is_done=is_done),
         sized=system.processes["workers"],
         longest=_LONGEST,
     )
@@ -88,16 +85,3 @@ def _run_once(name: str, work: Work, system: System, log: Path) -> Result:
     cpu = {kind: 1_000 * seconds / work.count for kind, seconds in used.items()}
     seconds = measured.answer["call"] or measured.answer["seconds"]
     return Result(name, system.name, work.count, seconds, cpu, measured.added)
-
-
-def _wait_until_idle(system: System, *, is_done: bool) -> None:
-    """Wait for the work that outlasts the tasks, such as Flower's backlog of events."""
-    if is_done:
-        time.sleep(1)  # the history's recorder is idle between its polls
-    deadline, before = time.monotonic() + _IDLE_WITHIN, cpu_seconds(system.processes["all"])
-    while time.monotonic() < deadline:
-        time.sleep(_IDLE_FOR)
-        now = cpu_seconds(system.processes["all"])
-        if now - before < _IDLE * _IDLE_FOR:
-            return
-        before = now

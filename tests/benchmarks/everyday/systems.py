@@ -22,7 +22,8 @@ import psycopg
 import yaml
 from supervisor.xmlrpc import SupervisorTransport
 
-from tests.benchmarks.processes import MeasureError, running
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from tests.benchmarks.processes import MeasureError, cpu_seconds, running
 from tests.benchmarks.scene import ROOT
 from tests.support.servers import testservers
 from tests.support.servers.ports import free_ports
@@ -36,6 +37,10 @@ _APP: Final = Path(__file__).parent / "app"
 #: The name of the cluster in each checkout.
 _CLUSTER: Final = "everyday"
 _START_TIMEOUT: Final = 120.0
+#: The queue that no node consumes.
+IDLE: Final = "idle"
+#: A system is idle if it uses less than this share of a core for `_IDLE_FOR` seconds.
+_IDLE, _IDLE_FOR, _IDLE_WITHIN = 0.25, 0.25, 60.0
 _ENVIRONMENT: Final = {
     name: value
     for name, value in os.environ.items()
@@ -65,6 +70,7 @@ class Setup:
     """Those that get a node and a queue of their name."""
     exports: bool = False
     """Whether a producer needs `celery.env`."""
+    has_idle_queue: bool = False
 
 
 @dataclass(frozen=True)
@@ -78,6 +84,8 @@ class System:
     """By kind. The group `all` covers every process of the system, with the others' too."""
     exported: dict[str, str]
     """The variables of a producer without the library."""
+    broker_url: str
+    """With the right to purge a queue."""
 
 
 @dataclass(frozen=True)
@@ -166,6 +174,9 @@ def _inventory(directory: Path, port_base: int, shared: _Shared, store_url: str)
         settings["worker_nodes"] = [
             {"name": "default", "queues": ["default", "django"], "concurrency": processes}
         ]
+    if shared.setup.has_idle_queue:
+        settings["queues"][IDLE] = {}
+        settings["worker_nodes"][0]["queues"].append(IDLE)
     for pool in shared.setup.pools:
         settings["queues"][pool] = {}
         settings["worker_nodes"].append(
@@ -220,6 +231,8 @@ def _deploy(
     name: str, checkout: Path, inventory: Path, stores: list[psutil.Process], *, shared: _Shared
 ) -> System:
     _clusterkit(checkout, inventory, "cluster", "up", disk=shared.disk)
+    if shared.setup.has_idle_queue:
+        _clusterkit(checkout, inventory, "queue", "pause", IDLE, "--reason=a benchmark")
     home = checkout / ".cluster" / _CLUSTER
     transport = SupervisorTransport(None, None, f"unix://{home / 'supervisor' / 'supervisor.sock'}")
     supervisor: Any = xmlrpc.client.ServerProxy("http://localhost", transport).supervisor
@@ -245,7 +258,8 @@ def _deploy(
     variables = {"CLUSTERKIT_CONFIG": str(home / "client.json"), "EVERYDAY_COMMAND": shlex.join(submit)}
     exported = _export(checkout, inventory, shared) if shared.setup.exports else {}
     python = home / "releases" / "current" / "venv" / "bin" / "python"
-    return System(name, python, shared.environment | variables, processes, exported)
+    broker_url = ClusterFile.load(str(home / "operator.json")).broker_url
+    return System(name, python, shared.environment | variables, processes, exported, broker_url)
 
 
 def _export(checkout: Path, inventory: Path, shared: _Shared) -> dict[str, str]:
@@ -298,7 +312,9 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
                 "Flower": [flower],
                 "PostgreSQL": shared.database,
             }
-            yield System(STOCK, kit.python, environment, processes, environment)
+            yield System(
+                STOCK, kit.python, environment, processes, environment, environment["EVERYDAY_VALKEY"]
+            )
 
 
 def _wait_for(log: Path, text: str, times: int) -> None:
@@ -307,3 +323,16 @@ def _wait_for(log: Path, text: str, times: int) -> None:
         if time.monotonic() > deadline:
             raise MeasureError(f"a process did not start; {log.name} lacks {text!r}:\n{written[-3_000:]}")
         time.sleep(0.2)
+
+
+def wait_until_idle(system: System, *, is_done: bool) -> None:
+    """Wait for the work that outlasts the tasks, such as Flower's backlog of events."""
+    if is_done:
+        time.sleep(1)  # the history's recorder is idle between its polls
+    deadline, before = time.monotonic() + _IDLE_WITHIN, cpu_seconds(system.processes["all"])
+    while time.monotonic() < deadline:
+        time.sleep(_IDLE_FOR)
+        now = cpu_seconds(system.processes["all"])
+        if now - before < _IDLE * _IDLE_FOR:
+            return
+        before = now
