@@ -23,7 +23,7 @@ from tests.benchmarks.processes import MeasureError
         (["replicas", "--quick", "--write"], "either QUICK or WRITE"),
         (["drain", "--write"], "WRITE needs BENCH=soak"),
         (["soak", "--repeats", "2"], "takes no REPEATS"),
-        (["drain", "--work", "chord"], "WORK, NOSTOCK and AGAINST need BENCH=everyday"),
+        (["drain", "--work", "chord"], "WORK and NOSTOCK need BENCH=everyday"),
         (["drain", "--disk", "5"], "DISK, STORES and PROCESSES need BENCH=everyday"),
         (["everyday", "--disk", "-1"], "DISK has to be from 0 to 1000 milliseconds, not -1"),
         (["everyday", "--processes", "0"], "PROCESSES has to be at least 1, not 0"),

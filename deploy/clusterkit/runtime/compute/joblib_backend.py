@@ -31,7 +31,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):
     Args:
         app: As for `ClusterExecutor`.
         queue: The queue for the calls. Default: the cluster's default queue.
-        **options: What joblib passes to a backend that is chosen by name, such as `nesting_level`.
+        nesting_level: The depth of nested `Parallel` calls, which joblib passes.
+        **options: The other options of `parallel_config`, if the backend is chosen by name.
 
     Raises:
         NotCallableError: The inventory does not allow pickle, or cloudpickle is not installed.
@@ -40,8 +41,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):
     default_n_jobs = -1
     supports_retrieve_callback = True
 
-    def __init__(self, *, app: Celery | None = None, queue: str | None = None, **options: Any) -> None:
-        super().__init__(**options)
+    def __init__(
+        self,
+        *,
+        app: Celery | None = None,
+        queue: str | None = None,
+        nesting_level: int | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(nesting_level=nesting_level, **options)
         self._app, self._queue = client.connected(app), queue
         if call_values.of_sender(self._app) is not call_values.PICKLED:
             raise NotCallableError(
