@@ -297,8 +297,12 @@ def test_five_servers_survive_the_loss_of_two() -> None:
             stack.callback(power.boot, lab, lost)
             power.cut(lab, lost)
             cut = time.monotonic()
-            recover(cluster, "host-unreachable")
-            assert {each["subject"] for each in problems(cluster)} == {*lost}
+            first(cluster, "host-unreachable")
+            # Until the brokers give up on their peers, a query may time out for no known cause.
+            eventually(
+                lambda: {each["subject"] for each in problems(cluster)} == {*lost},
+                what="only the lost hosts are problems",
+            )
             app = cluster.producer()
             kept = [client.wait(app.AsyncResult(result.id), timeout=WAIT_TIMEOUT) for result in results]
             assert kept == [*range(30)]
@@ -306,4 +310,4 @@ def test_five_servers_survive_the_loss_of_two() -> None:
             MEASUREMENTS.append(
                 f"two of five hosts lost: all tasks had run after {time.monotonic() - cut:.0f} s"
             )
-        recover(cluster)
+        cluster.healthy()
