@@ -72,7 +72,7 @@ async def send(signature: Signature, **options: Any) -> Any:
         return result
     producer = _DeferringProducer(app, pool)
     result = signature.apply_async(producer=producer, add_to_parent=False, **options)
-    await producer.send_deferred(lambda publish: repeat and repeat.learn(publish, result))
+    await producer.send_deferred(repeat, result)
     if is_child and (parent := app.current_worker_task):
         parent.add_trail(result)
     return result
@@ -233,7 +233,7 @@ class _DeferringProducer(sharing.SharingProducer):
         self._details = {name: options[name] for name in ("headers", "exchange", "routing_key")}
         raise _Serialized
 
-    async def send_deferred(self, on_serialized: Callable[[sharing.Publish], object]) -> None:
+    async def send_deferred(self, repeat: repeats.Repeat | None, result: Any) -> None:
         """Do what `AMQP.wrap_task_sender` and Celery do with the message, but await the confirm."""
         send, name, message, options = self._deferred
         with (
@@ -243,7 +243,8 @@ class _DeferringProducer(sharing.SharingProducer):
             confirm = retries.expect(name, message.properties.get("correlation_id"))
             with contextlib.suppress(_Serialized):
                 send(self, name, message, **options)
-            on_serialized(self._message)
+            if repeat:
+                repeat.learn(self._message, result)
             queue = options.get("queue") or options.get("routing_key")
             tasks = apps.registered_tasks(self.app)
             # Now, because other coroutines may change the arguments.

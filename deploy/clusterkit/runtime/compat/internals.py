@@ -62,7 +62,8 @@ def argument_check(task: Any) -> Any:
 
 def new_task_id() -> str:
     """Return an id from the function that ``send_task`` calls, which an app may have replaced."""
-    return celery.app.base.uuid()
+    task_id: str = celery.app.base.uuid()
+    return task_id
 
 
 def converts_arguments(task: Any) -> bool:
