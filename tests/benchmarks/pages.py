@@ -29,7 +29,7 @@ SIZES: Final = (10_000, 1_000_000)
 _PAGES: Final = (
     *("/", "/?period=week", "/queues", "/workers", "/schedule", "/jobs", "/tasks"),
     *("/tasks?state=failed", "/tasks?state=waiting", "/tasks?state=running", "/tasks?name=shop.task3"),
-    *("/tasks?search=customer77", "/task/task-77"),
+    *("/tasks?state=delayed", "/tasks?state=dropped", "/tasks?search=customer77", "/task/task-77"),
 )
 #: Page -> the median seconds for each size.
 Results = dict[str, list[float]]

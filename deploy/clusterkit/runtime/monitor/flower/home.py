@@ -24,8 +24,6 @@ from clusterkit.runtime.monitor.history.schema import HOUR
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
 _REUSE: Final = 30
-#: The most failed tasks that are counted.
-_MOST_COUNTED: Final = 10_000
 
 
 class _Past(summary.Summary):
@@ -77,7 +75,7 @@ class HomePage(Page):
             if all(queue["ready"] is not None for queue in queues):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
         with contextlib.suppress(HistoryError):  # it is shown in place of the charts
-            counts["failed"] = HISTORY.count(Filter(state="FAILURE"), _MOST_COUNTED)
+            counts["failed"] = HISTORY.count(Filter(state="FAILURE"), -1)
         recent = self.site.cached(trends.Trends(tuple(self.site.file.queues)), trends.FRESH)
         return {"counts": counts, "queue_rows": queues, "trends": recent}
 
@@ -89,11 +87,7 @@ class HomePage(Page):
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add what only this page's template needs."""
-        return super().get_template_namespace() | {
-            "periods": summary.PERIODS,
-            "lasted": _lasted,
-            "most_counted": _MOST_COUNTED,
-        }
+        return super().get_template_namespace() | {"periods": summary.PERIODS, "lasted": _lasted}
 
 
 def _lasted(seconds: float) -> str:

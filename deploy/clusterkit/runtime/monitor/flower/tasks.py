@@ -66,7 +66,8 @@ _LINKED: Final = {
 _FILTERS: Final = ("search", "state", "name", "queue", "since", "until", "rerun", *_LINKED)
 _PAGE_SIZE: Final = 50
 _MAX_LISTED: Final = 1_000
-#: The most tasks that are counted in the open view or confirmed at once, and counted in another view.
+#: The most tasks that are confirmed at once. Without a running count, also the most that are counted in the
+#: open view, and in another view.
 _MAX_COUNTED, _MAX_IN_VIEW = 100_000, 10_000
 #: The error groups in a confirmation, and on the page until the reader asks for up to the second number.
 _GROUPS, _MAX_GROUPS = 20, 1_001
@@ -92,8 +93,8 @@ class TasksPage(TaskView):
     """
 
     name, path, is_live = "tasks", "/tasks", True
-    views, main_views, linked, most_counted = _VIEWS, _MAIN_VIEWS, _LINKED, _MAX_IN_VIEW
-    first_groups, most_groups = _GROUPS, _MAX_GROUPS
+    views, main_views, linked = _VIEWS, _MAIN_VIEWS, _LINKED
+    first_groups, most_groups, most_confirmed = _GROUPS, _MAX_GROUPS, _MAX_COUNTED
     _job: Job | revoking.Target | None = None
 
     @property
@@ -218,18 +219,18 @@ class TasksPage(TaskView):
     def _totals(self) -> dict[str, Any]:
         """Return the `counts` of the views. For failures, add their `groups` and what the broker keeps."""
         wanted = self._filter()
-        counts = HISTORY.counts(wanted, _MAX_IN_VIEW)
+        counts = HISTORY.counts(wanted, -1 if wanted.is_tallied else _MAX_IN_VIEW)
         counts[""] = sum(counts.values())
+        totals = {"counts": counts, "most_counted": math.inf if wanted.is_tallied else _MAX_IN_VIEW}
         is_incident = wanted.error_class or wanted.failed_since or wanted.failed_until
         if wanted.state != "FAILURE" and (wanted.state or not is_incident):
-            return {"counts": counts, "groups": [], "retryable": 0, "broker": None, "unkept": ""}
+            return totals | {"groups": [], "kept": 0, "broker": None, "unkept": ""}
         broker = None
         with contextlib.suppress(ClusterkitError):  # the banner reports it
             broker = self.site.cached(_InBroker(self.capp, self.site.admin_file))
-        return {
-            "counts": counts,
+        return totals | {
             "groups": HISTORY.error_groups(wanted, _MAX_GROUPS),
-            "retryable": HISTORY.count(replace(wanted, state="FAILURE", kept=True), _MAX_COUNTED),
+            "kept": _count(replace(wanted, state="FAILURE", kept=True)),
             "broker": broker,
             "unkept": self._unkept(),
         }
@@ -256,7 +257,7 @@ class TasksPage(TaskView):
         tasks = HISTORY.search(wanted, limit + 1, (page - 1) * limit)
         has_more = len(tasks) > limit
         del tasks[limit:]
-        total = HISTORY.count(wanted, _MAX_COUNTED) if has_more or page > 1 else len(tasks)
+        total = _count(wanted) if has_more or page > 1 else len(tasks)
         gaps = _gaps(wanted)
         warnings = [gap.warning for gap in gaps]
         try:
@@ -475,6 +476,10 @@ def _as_recorded(search: str) -> str:
     """Return a UUID in capitals as Celery writes it, unless a task has that very id."""
     is_capitals = re.fullmatch("[0-9A-F]{8}(-[0-9A-F]{4}){3}-[0-9A-F]{12}", search)
     return search.lower() if is_capitals and not HISTORY.task(search) else search
+
+
+def _count(wanted: Filter) -> int:
+    return HISTORY.count(wanted, -1 if wanted.is_tallied else _MAX_COUNTED)
 
 
 def _dropped(ids: Iterable[str]) -> dict[str, Kept]:

@@ -79,6 +79,11 @@ class Filter:
     finished: bool | None = None
     """Whether the task has ended or will not start. None matches both."""
 
+    @property
+    def is_tallied(self) -> bool:
+        """Whether the history keeps a running count of the matches, so that any number is quick to count."""
+        return Filter(**{name: getattr(self, name) for name in selection.TALLIED}) == self
+
 
 class Span(NamedTuple):
     """A number of tasks, and the earliest and the latest of their last events."""
@@ -113,11 +118,10 @@ class ErrorGroup(NamedTuple):
     cause: str
     """A `causes.key`."""
     tasks: int
-    first: float
-    """With `last`, the earliest and the latest time at which one of the tasks last failed."""
     last: float
+    """When the latest of the tasks failed."""
     error: str
-    """The whole error of one of the tasks."""
+    """The whole error of that task."""
     place: str
     """Where the app's code has raised that error, if that is known."""
     kept: int
@@ -239,32 +243,38 @@ class History:
 
     def count(self, wanted: Filter, limit: int = 10_000) -> int:
         """Return the number of matching tasks, up to ``limit``; -1 counts all."""
-        source, values = selection.of(vars(wanted))
-        query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
-        return int(self._rows(query, limit=limit, **values)[0][0])
+        with self._connect() as database:
+            return _count(database, wanted, limit)
 
     def counts(self, wanted: Filter, limit: int = 10_000) -> dict[str, int]:
         """Return the `count` of each of `VIEWS`. The state of ``wanted`` is ignored."""
-        return {view: self.count(replace(wanted, state=view), limit) for view in VIEWS}
+        with self._connect() as database:
+            return {view: _count(database, replace(wanted, state=view), limit) for view in VIEWS}
 
     def error_groups(self, wanted: Filter, limit: int = 50) -> list[ErrorGroup]:
         """Return the largest groups of the matching tasks that have failed, even if they were retried.
 
         Dropped and skipped tasks are in no group.
         """
-        source, values = selection.of(vars(wanted) | {"failed_since": wanted.failed_since or 1})
-        query = f"""SELECT name, groups.error_class, count, first, last, error, traceback, kept FROM (
-            SELECT error_class, count(*) AS count, min(failed) AS first, max(failed) AS last,
-                max(number) AS newest, sum({IS_KEPT}) AS kept
-            FROM {source} AND NOT ({IS_DROPPED} OR {IS_SKIPPED})
-            GROUP BY name, error_class ORDER BY count DESC, last DESC LIMIT :limit
-        ) AS groups CROSS JOIN tasks ON number = newest ORDER BY count DESC, last DESC"""
+        if wanted.is_tallied and wanted.state == "FAILURE":
+            fields = vars(wanted) | {"closed": False}
+            source, values = selection.of_tallies(fields)
+            newest = f"""SELECT number FROM {selection.of(fields, "by_cause")[0]} AND state = {FAILURE}
+                AND name = tallies.name AND error_class = tallies.error_class ORDER BY failed DESC LIMIT 1"""
+            counted = f"sum(tasks) AS count, sum(tasks * is_kept) AS kept, ({newest}) AS newest FROM {source}"
+        else:
+            source, values = selection.of(vars(wanted) | {"failed_since": wanted.failed_since or 1})
+            counted = f"""count(*) AS count, sum({IS_KEPT}) AS kept, number AS newest, max(failed)
+                FROM {source} AND NOT ({IS_DROPPED} OR {IS_SKIPPED})"""
+        query = f"""SELECT name, error_class, count, failed, error, traceback, kept
+            FROM (SELECT {counted} GROUP BY name, error_class) CROSS JOIN tasks ON number = newest
+            ORDER BY count DESC, failed DESC LIMIT :limit"""
         with self._connect() as database:
             groups = []
-            for label, *counted, traceback, kept in database.execute(query, values | {"limit": limit}):
+            for label, *columns, traceback, kept in database.execute(query, values | {"limit": limit}):
                 name = schema.Rows(database).text(label)
                 groups.append(
-                    ErrorGroup._make([name, *counted, str(causes.place(name, traceback) or ""), kept])
+                    ErrorGroup._make([name, *columns, str(causes.place(name, traceback) or ""), kept])
                 )
             return groups
 
@@ -465,6 +475,19 @@ class History:
                     f"the search took more than {_TIMEOUT} s; choose a shorter period"
                 ) from error
             raise HistoryError(f"cannot read the task history {self.path}: {error}") from error
+
+
+def _count(database: sqlite3.Connection, wanted: Filter, limit: int) -> int:
+    if not wanted.is_tallied or wanted.state == "DELAYED":
+        source, values = selection.of(vars(wanted))
+        query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
+    else:
+        source, values = selection.of_tallies(vars(wanted))
+        query = f"SELECT (SELECT total(tasks) FROM {source})"
+        if wanted.state == "WAITING":
+            query += f" - (SELECT count(*) FROM {selection.of(vars(wanted) | {'state': 'DELAYED'})[0]})"
+    count = int(database.execute(query, values | {"limit": limit}).fetchall()[0][0])
+    return count if limit < 0 else min(count, limit)
 
 
 def _gaps(database: sqlite3.Connection, since: float = 0) -> list[Gap]:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from clusterkit.runtime.contract.attempts import Attempt, State
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.monitor.history import events as parsing
-from clusterkit.runtime.monitor.history import histogram, schema, waiting
+from clusterkit.runtime.monitor.history import histogram, schema, tallies, waiting
 from clusterkit.runtime.monitor.history.events import Acted, Delivery, NodeEvent, Sent
 from clusterkit.runtime.monitor.history.tasks import UNFINISHED, Task
 
@@ -66,7 +66,8 @@ class Writer:
             self.database.executescript(
                 "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
-                f"BEGIN; {schema.TABLES} {schema.ACTS} {schema.BY_PREFIX} {waiting.TABLE} COMMIT;"
+                f"BEGIN; {schema.TABLES} {schema.ACTS} {schema.BY_PREFIX} {waiting.TABLE} {tallies.TABLE}"
+                " COMMIT;"
             )
         except Exception:
             self.database.close()

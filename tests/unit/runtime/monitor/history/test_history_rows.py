@@ -157,7 +157,7 @@ def test_groups_failures_and_finds_them_after_a_retry(path: Path) -> None:
         ],
     )
     groups = history.error_groups(Filter(state="FAILURE"))
-    assert groups[0] == ("pay", groups[0].cause, 2, THEN + 10, THEN + 11, "KeyError(2)", "", 2)
+    assert groups[0] == ("pay", groups[0].cause, 2, THEN + 11, "KeyError(2)", "", 2)
     assert [group.tasks for group in groups] == [2, 1, 1, 1]
     assert [group.error for group in history.error_groups(Filter(queue="io"))] == ["KeyError(2)"]
     assert [group.name for group in history.error_groups(Filter("mail"))] == ["mail"]

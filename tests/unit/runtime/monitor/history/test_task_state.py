@@ -180,7 +180,7 @@ UNTYPED = {
         "queries._of_point",
         "queries._rows",
         "queries._tasks",
-        "selection.of",
+        "selection",
     },
     "Json": set(),
 }
