@@ -417,22 +417,25 @@ def _without(args: Any, sensitive: Sensitive) -> list[Any]:
     return [MASK if sensitive.has_position(at) else item for at, item in enumerate(islice(args, _MAX_SHOWN))]
 
 
-def arguments(headers: Mapping[str, Any], body: Any) -> tuple[str, str]:
+def arguments(headers: Mapping[str, Any], body: Any, known: Secrets | None = None) -> tuple[str, str]:
     """Return the texts of a received message's positional and keyword arguments.
 
     They are the headers `argsrepr` and `kwargsrepr`, unless Celery has cut those or they have a secret. The
     body never replaces a header that the caller wrote. Without a ``body``, only the headers are masked.
+    ``known`` saves a search if the caller has the message's `secrets`.
     """
+    known = secrets(headers, body) if known is None else known
     if not isinstance(body, _SEQUENCE) or len(body) <= 1:
-        return _arguments(headers, (None, None), secrets(headers, body))
-    known = secrets(headers, body)
+        return _arguments(headers, (None, None), known)
     if not isinstance(known, _OfMessage):
         return _arguments(headers, body, known)
     known.texts = known.texts or _arguments(headers, body, known)
     return known.texts
 
 
-def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tuple[str, str]:
+def announced(
+    headers: Mapping[str, Any], body: Any, known: Secrets | None = None, *, is_received: bool
+) -> tuple[str, str]:
     """Return the `arguments` for an event. Without the names of the positional ones, their text is empty.
 
     A message that is being sent is searched again, because its sender may have changed the same objects.
@@ -443,7 +446,7 @@ def announced(headers: Mapping[str, Any], body: Any, *, is_received: bool) -> tu
     if is_unnamed and not hidden_arguments.mask(whole[0], headers.get("argsrepr")):
         headers = headers if headers.get("argsrepr") in ("()", "[]") else {**headers, "argsrepr": ""}
     if is_received and not is_unnamed:
-        args, kwargs = arguments(headers, body)
+        args, kwargs = arguments(headers, body, known)
     else:
         values = _search(headers, body)[0] if whole[1] or headers.get("argsrepr") else []
         if is_unnamed and whole[1] and isinstance(whole[0], _SEQUENCE):  # a keyword may repeat any of them
@@ -477,8 +480,10 @@ def from_headers(headers: Any, body: Any = (None, None)) -> tuple[str, str]:
 def _arguments(headers: Mapping[str, Any], body: Any, known: Secrets) -> tuple[str, str]:
     task = headers.get("task")
     args, kwargs = from_headers(headers, body)
-    mask = functools.partial(masked, known=known)
     sensitive = sensitive_parameters(headers, task) or _NONE_SENSITIVE
+    if sensitive is _NONE_SENSITIVE and not known and "..." not in args and "..." not in kwargs:
+        return masked(args), masked(kwargs)  # most messages
+    mask = functools.partial(masked, known=known)
     # A sensitive parameter is masked whatever its type, also if `known` has no text for it.
     is_filled = sensitive.has_positions and isinstance(body[0], _SEQUENCE) and bool(sensitive.among(body[0]))
     if _is_replaced(args, body[0], has_secret=is_filled or bool(known)):
@@ -499,7 +504,12 @@ def _is_replaced(header: str, value: Any, *, has_secret: bool) -> bool:
 
 
 def described(
-    headers: Mapping[str, Any], routing_key: str | None, body: Any = None, *, is_received: bool = True
+    headers: Mapping[str, Any],
+    routing_key: str | None,
+    body: Any = None,
+    known: Secrets | None = None,
+    *,
+    is_received: bool = True,
 ) -> dict[str, Any]:
     """Return the fields of `task-sent` and `task-received` for a message of protocol 2.
 
@@ -507,7 +517,7 @@ def described(
     `published` identifies the message among those with the same task id.
     """
     get = headers.get
-    args, kwargs = announced(headers, body, is_received=is_received)
+    args, kwargs = announced(headers, body, known, is_received=is_received)
     return {
         "name": get("shadow") or get("task"),
         "args": args,

@@ -54,7 +54,7 @@ def patch_repeated_work() -> None:
 
     @functools.wraps(find_headers)
     def custom_headers(_: Context, *args: Any, **kwargs: Any) -> dict[Any, Any] | None:
-        fields = dict(*args, **kwargs)
+        fields = args[0] if len(args) == 1 and type(args[0]) is dict and not kwargs else dict(*args, **kwargs)
         # An attribute that the app adds to the class is no longer a header.
         return {name: fields[name] for name in custom_names(tuple(fields), len(vars(Context)))} or None
 

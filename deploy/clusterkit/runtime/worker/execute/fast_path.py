@@ -346,7 +346,8 @@ def _prepare(call: Call, _: Shared) -> None:
 def _describe(call: Call, shared: Shared) -> None:
     call.secrets = masker.secrets(call.headers, call.payload)
     if call.name in shared.with_events:
-        call.described = masker.described(call.headers, call.delivery_info.get("routing_key"), call.payload)
+        routing_key = call.delivery_info.get("routing_key")
+        call.described = masker.described(call.headers, routing_key, call.payload, call.secrets)
 
 
 def _encode(call: Call, shared: Shared) -> None:
