@@ -13,11 +13,14 @@ This file runs in the app's virtual environment, so it must not import `clusterk
 from __future__ import annotations
 
 import ctypes
+import gc
 import importlib
 import json
 import os
 import signal
 import sys
+import time
+import types
 from typing import Final
 
 #: Placeholder for the worker name's suffix, such as `.b`, in arguments and in $CLUSTERKIT_SERVICE.
@@ -29,12 +32,13 @@ TERMINAL_VARIABLE: Final = "CLUSTERKIT_DEV_TERMINAL"
 READING: Final = b"\0"
 #: From prctl(2).
 _PR_SET_PDEATHSIG: Final = 1
-#: None of these imports the app.
-_PRELOADED: Final = (
-    "celery.bin.celery",
-    "clusterkit.runtime.configuration",
-    "clusterkit.runtime.worker.consumer",
-)
+#: The modules to import in advance, by the first argument. None of them imports the app.
+_PRELOADED: Final = {
+    "celery": ("clusterkit.runtime.configuration", "clusterkit.runtime.worker.consumer"),
+    "check": ("clusterkit.runtime.configuration", "clusterkit.runtime.release.manifest"),
+}
+#: Seconds for which a new scheduler leaves the cores to the workers that start with it.
+_SCHEDULER_DELAY: Final = 1.0
 
 
 def check(name: str, source: str) -> None:
@@ -60,6 +64,16 @@ def check(name: str, source: str) -> None:
             sys.exit(report(error))
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything
             sys.exit(shortened(error, is_own).rstrip())
+    os._exit(0)  # the workers wait for this, and an orderly exit takes a tenth of a second
+
+
+def _import_command() -> None:
+    """Import Celery's command without its AMQP shell, whose libraries take a sixth of a worker's start."""
+    name = "celery.bin.amqp"
+    sys.modules[name] = placeholder = types.ModuleType(name)
+    vars(placeholder)["amqp"] = importlib.import_module("click").Command("amqp")
+    importlib.import_module("celery.bin.celery")
+    del sys.modules[name]
 
 
 def main() -> None:
@@ -67,10 +81,16 @@ def main() -> None:
     # If `clusterkit dev` is killed, the kernel sends SIGTERM: a warm shutdown.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
     kind, *arguments = sys.argv[1:]
+    if "beat" in arguments:
+        time.sleep(_SCHEDULER_DELAY)
+    gc.disable()  # imports make little garbage, and collections would add a sixth to their time
     if kind == "celery":
         importlib.import_module("celery").maybe_patch_concurrency(arguments)
-    for module in _PRELOADED:
+        _import_command()
+    for module in _PRELOADED[kind]:
         importlib.import_module(module)
+    gc.freeze()
+    gc.enable()
     if terminal := os.environ.get(TERMINAL_VARIABLE):
         importlib.import_module("clusterkit.runtime.worker.debugger").install(terminal, READING)
     line = sys.stdin.readline()

@@ -24,7 +24,7 @@ _DEPENDENCY_FILES: Final = (
     *("requirements*.txt", "requirements/*.txt"),
 )
 #: Milliseconds between yields of `changes`, and the maximum time to debounce file events.
-_TICK, _BURST = 100, 500
+_TICK, _BURST = 25, 500
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ def _scan(folders: Iterable[Path]) -> _Snapshot:
 def changes(*folders: Path) -> Generator[set[Path]]:
     """Yield the files below ``folders`` that were written, created or deleted since the last yield.
 
-    Yields an empty set first, and about every 0.1 s while nothing changes. Files that git ignores, hidden
+    Yields an empty set first, and every `_TICK` while nothing changes. Files that git ignores, hidden
     files, virtual environments and editors' temporary files do not count.
     """
     known = _scan(folders)
@@ -113,6 +113,7 @@ def changes(*folders: Path) -> Generator[set[Path]]:
             recursive=False,
             watch_filter=lambda _, path: not _IGNORED.fullmatch(Path(path).name),
             debounce=_BURST,
+            step=_TICK,
             rust_timeout=_TICK,
             yield_on_timeout=True,
             ignore_permission_denied=True,
