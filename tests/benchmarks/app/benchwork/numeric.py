@@ -60,7 +60,11 @@ def main() -> None:
     items = [random.random(size // 8) if size else number for number in range(count)]
     function = functools.partial(work.spun, loops) if loops else work.following
     with {"cluster": cluster, "dask": dask}[name](processes) as executor:
-        list(executor.map(function, items[: max(count // 20, 4 * processes)]))
+        warm_up = items[: max(count // 20, 4 * processes)]
+        if shared:  # with an array, because Dask's processes have imported NumPy already
+            _map_with_table(executor, loops, np.zeros(1), warm_up)
+        else:
+            list(executor.map(function, warm_up))
         table = np.random.default_rng().random(shared // 8)  # unseeded, so that no host has it yet
         turn.wait()
         started = time.perf_counter()
