@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import sys
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -172,6 +174,36 @@ def test_a_file_with_damage_in_its_middle_is_left_as_it_is_and_named(
     (problem,) = problems_with(served + done.stdout)
     assert named in problem
     assert problems_with(done.stdout + served) == [], "it has been repaired since"
+
+
+def test_a_store_with_replicas_refuses_a_corrupted_value_but_not_a_trimmed_end(tmp_path: Path) -> None:
+    server, checksums = Server(tmp_path, master=ADDRESSES[0]), tmp_path / "appendonlydir/checksums"
+
+    def is_covered() -> bool:
+        files = json.loads(zlib.decompress(checksums.read_bytes())) if checksums.exists() else {}
+        return files.get(server.file.name, [0])[0] == server.file.stat().st_size
+
+    def write(*numbers: int) -> None:
+        with server.running() as client:
+            client.config_set("min-replicas-to-write", 0)
+            for number in numbers:
+                client.set(number, f"value {number} ".ljust(200_000))
+                wait_until("the checksums cover the file", is_covered)
+
+    write(0, 1, 2)
+    server.file.write_bytes(server.file.read_bytes()[:-100] + UNWRITTEN)
+    write(3, 4)
+    intact = server.file.read_bytes()
+    server.file.write_bytes(intact.replace(b"value 3", b"value 8"))
+    for _ in range(2):  # also once the checksums are gone
+        with (tmp_path / "log").open("w") as log:  # the watchdog would keep a pipe open
+            assert subprocess.run(server.command, stdout=log, stderr=log, timeout=60, check=False).returncode
+        assert problems_with((tmp_path / "log").read_text())
+    damage = server.file.read_bytes().index(b"?")
+    assert intact.index(b"value 0") < damage < intact.index(b"value 3")
+    os.truncate(server.file, damage)  # as `repair` does
+    with server.running() as client:
+        assert client.keys() == [b"0"]
 
 
 def test_does_not_start_empty_without_its_manifest(server: Server) -> None:

@@ -10,6 +10,7 @@ start.sh runs this script in the server's directory, which gets a file `trimmed-
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import re
@@ -17,10 +18,10 @@ import sys
 import time
 from pathlib import Path
 
-_DIRECTORY = Path("appendonlydir")
-_MANIFEST = _DIRECTORY / "appendonly.aof.manifest"
+DIRECTORY = Path("appendonlydir")
+_MANIFEST = DIRECTORY / "appendonly.aof.manifest"
 #: Has the writes that follow a full synchronization, until its data is saved. A restart ignores this file.
-_UNSAVED = _DIRECTORY / "temp-appendonly.aof.incr"
+_UNSAVED = DIRECTORY / "temp-appendonly.aof.incr"
 #: Each server adds these commands to its own file, so their number differs between replicas.
 _FRAMING = {b"SELECT", b"MULTI", b"EXEC"}
 #: A manifest's line for a file of commands. The server appends to the last one.
@@ -106,8 +107,18 @@ def trim(path: Path) -> str:
     return f"{path} ended in unwritten space, as after a power cut: moved {size - complete} bytes to {copy}"
 
 
-def _incremental_files() -> list[Path]:
-    return [_DIRECTORY / name for name in _INCREMENTAL.findall(_MANIFEST.read_text(errors="replace"))]
+def command_at(data: mmap.mmap, offset: int) -> int:
+    """Return the start of the command that has the byte at ``offset``, or of an earlier damaged one."""
+    start = 0
+    with contextlib.suppress(EOFError, ValueError):
+        while True:
+            start = _command(data, start, offset)[1]
+    return start
+
+
+def incremental_files() -> list[Path]:
+    """Return the files of commands, oldest first."""
+    return [DIRECTORY / name for name in _INCREMENTAL.findall(_MANIFEST.read_text(errors="replace"))]
 
 
 def is_saved() -> bool:
@@ -122,7 +133,7 @@ def writes_after(command: bytes) -> int | None:
         OSError, EOFError, ValueError: A file is missing, incomplete or damaged.
     """
     writes = 0
-    for path in reversed(_incremental_files()):
+    for path in reversed(incremental_files()):
         if not path.stat().st_size:
             continue
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -140,10 +151,10 @@ def writes_after(command: bytes) -> int | None:
 def main() -> None:
     """Trim the file that the server appends to. Exit with 1 if the server would ignore its files."""
     if not _MANIFEST.exists():
-        if sum(path.stat().st_size for path in _DIRECTORY.glob("*")) > _EMPTY_SNAPSHOT:
+        if sum(path.stat().st_size for path in DIRECTORY.glob("*")) > _EMPTY_SNAPSHOT:
             sys.exit(f"{_MANIFEST} is missing, so the server would start empty and overwrite its files")
         return
-    for path in _incremental_files()[-1:]:
+    for path in incremental_files()[-1:]:
         if path.exists() and path.stat().st_size and (message := trim(path)):
             sys.stdout.write(f"{message}\n")
 

@@ -3,7 +3,8 @@
 A restart loses the replication offset, so Sentinel could promote a server that lacks confirmed writes. A
 server therefore starts with `replica-priority 0`. The watchdog raises that once the server replicates and has
 that data on disk, or once the master is lost and `store_election` proves that no confirmed write is missing.
-The priority returns to 0 if the replica falls behind. A second thread runs the `fence`, which cannot wait.
+The priority returns to 0 if the replica falls behind. Other threads run the `fence`, which cannot wait,
+and `aof_checksums`, which may wait for the disk.
 
 start.sh runs this script in the server's directory: once before the server starts, and then with the
 server's process ID, until that process ends.
@@ -28,6 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import aof_checksums
 import fence
 import resp
 import store_election
@@ -101,11 +103,12 @@ class Connection:
 
 
 class Watchdog:
-    """Looks after the local server; `step` and `step_fence` are one round each. It is not thread-safe."""
+    """Looks after the local server; each `step` method is one round. It is not thread-safe."""
 
     def __init__(self, sentinel_timeout: float = _TIMEOUT) -> None:
         self._sentinel_timeout = sentinel_timeout
         self._fence = fence.Fence(self.log)
+        self._checksums = aof_checksums.Checksums()
         self._options: Any = None
         self._connections: dict[tuple[str, int], Connection] = {}
         #: The priority is raised only after a start or a dead link, so an operator's own setting stays.
@@ -170,6 +173,12 @@ class Watchdog:
 
         with contextlib.suppress(OSError):  # the server is starting, or Sentinel has just changed its role
             self._fence.step(self._execute, ask_at_once, len(options.addresses), options.port)
+
+    def step_checksums(self) -> None:
+        """Extend the checksums, once the server has loaded its files."""
+        if self._store(self._options.address).phase == Phase.SERVING:
+            with contextlib.suppress(FileNotFoundError):  # a rewrite has just replaced a file
+                self._checksums.update()
 
     def log(self, message: str) -> None:
         """Write ``message`` to the server's log, unless it repeats the last one."""
@@ -302,12 +311,16 @@ def main() -> None:
     """Prepare the server's start or, with its process ID as the argument, watch it."""
     watchdog = Watchdog()
     if not sys.argv[1:]:
+        for line in aof_checksums.verify():
+            watchdog.log(line)
         watchdog.read_options()
         watchdog.step_down()
         return
     server = int(sys.argv[1])
     fencer = Watchdog(sentinel_timeout=_FENCE_INTERVAL)
     threading.Thread(target=_repeat, args=(fencer, fencer.step_fence, _FENCE_INTERVAL, server)).start()
+    reader = Watchdog()
+    threading.Thread(target=_repeat, args=(reader, reader.step_checksums, _INTERVAL, server)).start()
     _repeat(watchdog, lambda: watchdog.step(server), _INTERVAL, server)
 
 

@@ -29,7 +29,7 @@ lazy from clusterkit.ops.state.credentials.secrets import Secrets
 _MASTER_NAME: Final = "results"
 _USER: Final = "clusterkit-results"
 #: The watchdog, and the modules that it imports besides `trim_aof.py`.
-WATCHDOG_FILES: Final = ("watchdog.py", "fence.py", "store_election.py", "resp.py")
+WATCHDOG_FILES: Final = ("watchdog.py", "fence.py", "aof_checksums.py", "store_election.py", "resp.py")
 #: Seconds for which the replicas wait for a lost master, whose host may only be slow to boot.
 _MASTER_WAIT: Final = 60
 
