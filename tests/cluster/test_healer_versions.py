@@ -1,4 +1,4 @@
-"""The healer's Erlang code works on the RabbitMQ of Debian 13, which predates 4.2.
+"""The healer's Erlang code works on the RabbitMQ of each supported Debian: 3.10, 4.0 and 4.3.
 
 `unit/ansible/test_heal.py` has the same for the version of a local cluster.
 """
@@ -64,7 +64,7 @@ class Node:
             return probe.connect_ex((self.address, port)) == 0
 
 
-@pytest.fixture(params=images.RELEASES[:1])
+@pytest.fixture(params=images.RELEASES)
 def node(request: pytest.FixtureRequest) -> Iterator[Node]:
     needs_docker()
     tag = f"clusterkit-test-rabbitmq:{request.param}"
