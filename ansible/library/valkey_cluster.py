@@ -165,9 +165,11 @@ class Cluster:
             sentinel = self._server(address, self.options["sentinel_port"])
             try:
                 [response] = sentinel.execute(("SENTINEL", "MASTER", self.name))
+                state = pairs(response)
+                if "failover-state" in state:  # its leader reports the old master, even with the new epoch
+                    [(state["ip"], _)] = sentinel.execute(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name))
             except (ReplyError, WrongServerError, OSError):
                 continue
-            state = pairs(response)
             found.append((int(state["config-epoch"]), state["ip"]))
         return found or self._saved_master()
 

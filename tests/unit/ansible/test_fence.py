@@ -14,8 +14,9 @@ from clusterkit.runtime.monitor.store_election import Sentinel, ask_sentinel
 
 TRUSTS = Sentinel("s", "a", 1, is_master_down=False)
 SUSPECTS = replace(TRUSTS, suspects_master=True)
-LEADS = replace(TRUSTS, epoch=2, is_failing_over=True)
+LEADS = replace(TRUSTS, is_failing_over=True)
 SWITCHED = replace(TRUSTS, master="b", epoch=2)
+HAS_PROMOTED = replace(SWITCHED, is_failing_over=True)
 
 
 @pytest.fixture
@@ -82,14 +83,14 @@ def test_closes_if_a_majority_may_replace_the_master(replica, sentinels, count, 
 def test_stays_closed_while_a_failover_of_the_returned_master_goes_on(replica):
     assert replica.is_fenced_after(SUSPECTS, SUSPECTS)
     assert replica.is_fenced_after(TRUSTS, TRUSTS, LEADS, seconds=60)
-    assert replica.is_fenced_after(TRUSTS, SWITCHED, LEADS, seconds=60)
+    assert replica.is_fenced_after(TRUSTS, TRUSTS, HAS_PROMOTED, seconds=60)
     assert replica.is_fenced_after(TRUSTS, SWITCHED, SWITCHED, seconds=60)
 
 
-def test_opens_for_the_new_master_before_the_sentinels_name_it(replica):
+def test_opens_for_the_new_master_before_the_other_sentinels_name_it(replica):
     assert replica.is_fenced_after(SUSPECTS, SUSPECTS)
     replica.info["master_host"] = "b"
-    assert not replica.is_fenced_after(SUSPECTS, SUSPECTS, LEADS)
+    assert not replica.is_fenced_after(SUSPECTS, SUSPECTS, HAS_PROMOTED)
 
 
 def test_opens_at_once_only_if_every_sentinel_trusts_the_master_again(replica):

@@ -33,8 +33,7 @@ _GRACE = 5.0
 def is_contested(master: str, sentinels: Sequence[Sentinel], count: int) -> bool:
     """Return whether ``master`` is replaced, or may soon be. ``sentinels`` of ``count`` have answered."""
     latest = store_election.newest(sentinels)
-    # The leader of a failover reports the new epoch with the old master, until all replicas have moved.
-    if latest and latest.master != master and not any(sentinel.is_failing_over for sentinel in sentinels):
+    if latest and latest.master != master:
         return True
     is_suspected = any(sentinel.suspects_master for sentinel in sentinels if sentinel.master == master)
     return is_suspected and _trusting(master, sentinels) <= count // 2

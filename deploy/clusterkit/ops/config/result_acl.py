@@ -134,7 +134,7 @@ _ROLES: Final = (
         "A replica connecting to its master, and the watchdog that fences replicas and compares positions",
         f"{_CONNECTION} +psync +replconf +replicaof +info +client|list +config|get +config|set"
         f" (~{store_election.MARK} +get +set)",
-        "+sentinel|master",
+        "+sentinel|master +sentinel|get-master-addr-by-name",
     ),
     ResultAcl(
         "sentinel",

@@ -156,9 +156,14 @@ def ask_sentinel(address: str, execute: Execute, name: str) -> Sentinel | None:
     """Return what the Sentinel at ``address`` says about the master ``name``, or None if that is unknown."""
     try:
         words = execute("SENTINEL", "MASTER", name)
+        state = dict(zip(words[::2], words[1::2], strict=True))
+        # After a promotion, the failover's leader describes the old master under the new epoch.
+        if state.get("failover-state") in {"reconf_slaves", "update_config"}:
+            promoted = execute("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)[0]
+            epoch = int(state["config-epoch"])
+            return Sentinel(address, promoted, epoch, is_master_down=False, is_failing_over=True)
     except (RefusedError, OSError):
         return None
-    state = dict(zip(words[::2], words[1::2], strict=True))
     flags = state["flags"].split(",")
     # As in `sentinelCheckSubjectivelyDown`: the age of the oldest unanswered ping, if one could be sent.
     silence = int(state["last-ping-sent"])

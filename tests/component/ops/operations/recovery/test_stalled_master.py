@@ -148,6 +148,27 @@ def test_a_master_that_returns_during_its_failover_loses_no_confirmed_write(inve
         assert store.lost() == []
 
 
+def test_a_new_master_that_restarts_before_its_failover_ends_stays_the_master(inventory):
+    def stop(host):
+        store.hosts.processes[host, "server"].kill()
+        store.hosts.processes[host, "server"].wait()
+
+    with LoadedStore(inventory).running() as store:
+        for host in ("h1", "h3"):  # so that h2's Sentinel leads, and promotes h2
+            store.sentinels[host].sentinel_set("results", "quorum", 4)
+        store.servers["h3"].config_set("replica-priority", 200)
+        stop("h1")
+        store.wait_for_event("+promoted-slave", before=0)
+        stop("h2")
+        assert store.sentinels["h2"].sentinel_master("results")["failover-state"] == "reconf_slaves"
+        store.sentinels["h2"].sentinel_set("results", "quorum", 4)
+        store.hosts.start("h2", "server")
+        assert store.servers["h2"].info("replication")["role"] == "master"
+        store.hosts.start("h1", "server")
+        store.wait("the others follow h2", lambda: store.followers("h2") == {"h1", "h3"})
+        assert store.lost() == []
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("count", "stores", "rounds"), [(3, 20, 5), (5, 4, 3)])
 def test_no_moment_of_a_failover_loses_a_confirmed_write(inventory, record_property, count, stores, rounds):
