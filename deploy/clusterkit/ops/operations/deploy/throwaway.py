@@ -163,5 +163,5 @@ def reserved_ports() -> Iterator[dict[str, int]]:
         markers = {name: stack.enter_context(socket.socket()) for name in PORT_OFFSETS}
         for marker in markers.values():
             marker.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            marker.bind(("", 0))  # BSD allows the reuse only for another address, such as loopback
+            marker.bind(("127.0.0.1", 0))
         yield {name: marker.getsockname()[1] for name, marker in markers.items()}
