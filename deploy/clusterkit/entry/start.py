@@ -3,6 +3,7 @@
 import atexit
 import gc
 import sys
+import warnings
 from typing import NoReturn
 lazy from importlib.metadata import version
 
@@ -38,6 +39,8 @@ def _check_runtime() -> None:
 
 def main() -> NoReturn:
     """Run the `clusterkit` command."""
+    # The variable is meant for the app, and not for the command's own Celery.
+    warnings.filterwarnings("ignore", r"\s*Environment variable DJANGO_SETTINGS_MODULE is defined")
     tune_collector()
     _check_runtime()
     if sys.argv[1:2] == ["submit"] and (options := submit.parse(sys.argv[2:])):

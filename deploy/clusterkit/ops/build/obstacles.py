@@ -1,16 +1,18 @@
 """Find the variables and packages that the app's import will miss, without building or running the app.
 
-An import stops at its first error, so each would otherwise cost one run of `check`. Only the statements that
-run on every import are read. The app may still set a variable in an unusual way, so nothing here refuses it.
+An import stops at its first error, so each would otherwise cost one run of `check` or `up`. Only the
+statements that run on every import count as needs. The app may still set a variable in an unusual way, so
+nothing here refuses it.
 """
 
 import ast
 import contextlib
+import os
 import re
 import warnings
 from pathlib import Path
 from typing import Final
-lazy from collections.abc import Iterator
+lazy from collections.abc import Collection, Iterator
 
 from clusterkit.ops.build import import_failure, plain_folder
 from clusterkit.ops.inventory import env_files
@@ -22,14 +24,21 @@ _CERTAIN: Final = re.compile(r"Module|ClassDef|\w*Assign|Expr|Call|keyword|Attri
 _REQUIRED: Final = r"(?:os\.)?environ\['(\w+)'\]"
 #: The same with django-environ, environs or python-decouple.
 _BY_LIBRARY: Final = r"|(?:env|config)(?!\.get\(|\.read_env)(?:\.\w+)?\('([A-Z]\w+)'(?:, cast=[\w.()]+)?\)"
+#: Any read of a variable, also with a default or under a condition.
+_READ: Final = re.compile(r"\b(?:environ|getenv|env|config)(?:\.\w+)?[(\[]'([A-Z]\w+)'")
+#: The variables that every service has, or that the cluster replaces.
+_PROVIDED: Final = re.compile(r"HOME|PATH|USER|LANG|CELERY_(BROKER_URL|RESULT_BACKEND)")
 _LIBRARY: Final = re.compile(r"^(from|import) (environs?|decouple)\b", re.MULTILINE)
 #: A variable that the code sets, or for which it declares a default, as in `Env(DEBUG=(bool, False))`.
 _SET: Final = re.compile(r"(?:setdefault\(|environ\[(?='\w+'\] =))'(\w+)'|[( ]([A-Z]\w+)=")
 _SETTINGS: Final = re.compile(r"DJANGO_SETTINGS_MODULE'(?:, |\] = )'([\w.]+)'")
 
 
-def of(cluster: Cluster) -> list[str]:
-    """Return a message for each kind of obstacle, with files and lines."""
+def of(cluster: Cluster, dotenv_only: Collection[str] = ()) -> list[str]:
+    """Return a message for each kind of obstacle, with files and lines.
+
+    ``dotenv_only`` are the variables that only the app's `.env` sets.
+    """
     if cluster.app.kind != "path" or not (folder := Path(cluster.app.location)).is_dir():
         return []
     variables: dict[str, str] = {}
@@ -52,7 +61,15 @@ def of(cluster: Cluster) -> list[str]:
             unset.setdefault("".join(read.groups("")), place)
         for module in _modules(node, ""):
             modules.setdefault(module.partition(".")[0], place)
+    # `clusterkit dev` passes the shell's variables on, so the app may have worked there.
+    shell = os.environ.keys() - given - {*dotenv_only} if cluster.service_backend == "supervisor" else set()
+    in_shell = sorted(key for key in shell.intersection(_READ.findall(code)) if not _PROVIDED.fullmatch(key))
+    is_accepted = "dotenv-only" in cluster.accepted_findings
     subjects = {
+        "a `.env` file sets these variables, but is not deployed. If its values are meant for this cluster,"
+        " name it in `env_file`": [", ".join(dotenv_only)] if dotenv_only and not is_accepted else [],
+        "the app reads these variables of your shell, which a deployment does not pass on. Add those that it"
+        " needs to `secrets`": [f"{key}: {{variable: {key}}}" for key in in_shell],
         "the app reads these variables without a default, but the inventory does not set them"
         " (docs/howto/secrets.md)": [f"{place}: {key}" for key, place in unset.items() if key not in given],
         "the app imports these packages, but the inventory does not select their group, extra or file"

@@ -29,7 +29,7 @@ def dev(
     \b
     Examples:
       clusterkit dev
-      poetry run clusterkit dev                   # in an environment that is elsewhere
+      pipenv run clusterkit dev                   # in an environment that is elsewhere
       clusterkit dev --app-source ../mycompany    # if the inventory names a wheel or a git URL
     """
     session.run(load(cluster, containers=True), source, live_stdout, stderr, allow_missing=allow_missing)

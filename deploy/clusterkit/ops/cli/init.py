@@ -107,7 +107,7 @@ def init(
             f" rediss://:PASSWORD@HOST/0` to {CLUSTERS}/{existing_servers}/secrets.yml, with mode 600"
         )
     print_line(f"{'next':10}{change}{program} check")
-    print_line(f"{'then':10}{program} up")
+    print_line(f"{'then':10}{program} up" + ("" if package else "  # or `dev`, which reloads on every save"))
     if detected and not package:
         manage = detected.folder / "manage.py"
         command = f"python {quote(os.path.relpath(manage, root))} runserver" if manage.exists() else "COMMAND"

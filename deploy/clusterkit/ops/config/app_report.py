@@ -41,7 +41,8 @@ def dotenv_only(cluster: Cluster) -> list[str]:
     """Return the names of the variables that the app's `.env` files set, and that no service gets."""
     if cluster.app.kind in {"git", "index", "wheel"}:
         return []
-    names = env_files.names_in(env_files.paths_in(Path(cluster.app.location)))
+    folder = Path(cluster.app.location)
+    names = env_files.names_in([*env_files.paths_in(folder), *env_files.of_workspace(folder)])
     names -= env_files.names_in(cluster.root / Path(file).expanduser() for file in cluster.env_file)
     names = names.difference(*app_environment.declared(cluster).values())
     return sorted(filter(env_files.is_passed, names))

@@ -4,14 +4,17 @@ The runtime library and the missing packages are in folders of their own, which 
 them into the environment would not last, because `uv sync` removes whatever the lock file does not list.
 """
 
+import contextlib
 import hashlib
+import json
 import os
 import re
 import sys
 import tomllib
 from pathlib import Path
 from typing import Final
-lazy from collections.abc import Callable, Iterable
+from urllib.parse import unquote, urlsplit
+lazy from collections.abc import Callable, Iterable, Iterator
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -19,6 +22,7 @@ from packaging.utils import canonicalize_name
 from clusterkit import runtime
 from clusterkit.ops.build import plain_folder, tools
 from clusterkit.ops.common import resources
+from clusterkit.ops.common.errors import ReleaseError
 lazy from clusterkit.ops.build import wheels
 lazy from clusterkit.ops.inventory.model import Cluster
 
@@ -26,11 +30,14 @@ lazy from clusterkit.ops.inventory.model import Cluster
 _SITE_PACKAGES: Final = re.compile(r"python3\.(1[1-9]|[2-9]\d)t?")
 
 
-def _candidates(folder: Path) -> list[Path]:
-    """Return the active environment, and any `.venv` and `venv` of ``folder`` or of its workspace."""
+def _candidates(folder: Path) -> Iterator[Path]:
+    """Yield the active environment, any `.venv` and `venv` of ``folder`` or its workspace, and Poetry's."""
     active = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
     nearby = (plain_folder.find_upwards(folder, [name]) for name in (".venv", "venv"))
-    return [Path(prefix) for prefix in (active, *nearby) if prefix]
+    yield from (Path(prefix) for prefix in (active, *nearby) if prefix)
+    if plain_folder.find_upwards(folder, ["poetry.lock"]):
+        with contextlib.suppress(ReleaseError):  # Poetry is missing, or has no environment
+            yield Path(tools.run(["poetry", "env", "info", "--path"], "asking Poetry", folder).strip())
 
 
 def of_project(cluster: Cluster, folder: Path) -> Path | None:
@@ -56,6 +63,14 @@ def _installed(prefix: Path) -> dict[str, str]:
     """Return the version of each package in the environment ``prefix``, by normalized name."""
     folders = (path for packages in _site_packages(prefix) for path in packages.glob("*-*.dist-info"))
     return {canonicalize_name(name): version for name, version in (x.stem.split("-", 1) for x in folders)}
+
+
+def editable_folders(prefix: Path, root: Path) -> list[Path]:
+    """Return the projects below ``root`` that ``prefix`` imports from source, such as a workspace's."""
+    files = (file for each in _site_packages(prefix) for file in each.glob("*.dist-info/direct_url.json"))
+    origins = [json.loads(file.read_bytes()) for file in files if "clusterkit" not in file.parent.name]
+    urls = (origin["url"] for origin in origins if origin.get("dir_info", {}).get("editable"))
+    return sorted(path for url in urls if (path := Path(unquote(urlsplit(url).path))).is_relative_to(root))
 
 
 def additions(

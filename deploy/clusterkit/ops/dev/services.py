@@ -1,5 +1,6 @@
 """Derive the processes of `clusterkit dev` from the services that a deployment would install."""
 
+import contextlib
 import os
 import shlex
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from clusterkit.ops.build import plain_folder
 from clusterkit.ops.config.roles import release, scheduler, worker
 from clusterkit.ops.config.roles.app import RUN, App
 from clusterkit.ops.dev.launcher import ENTRY_POINT
+from clusterkit.ops.inventory import env_files
 from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
 from clusterkit.runtime.core.config import app_setup
 from clusterkit.runtime.release import environment
@@ -101,8 +103,14 @@ def _write(cluster: Cluster, file: shapes.File) -> str:
 
 
 def _base_variables(cluster: Cluster, source: Source) -> dict[str, str]:
-    """Return the shell's variables, on which a project may rely. Those of the inventory override them."""
-    variables = {name: value for name, value in os.environ.items() if not RESERVED_VARIABLES.fullmatch(name)}
+    """Return the variables of `.env` and the shell, which those of the inventory override."""
+    found: dict[str, str] = {}
+    # The app would look for the file in the working directory, which a service does not share.
+    for file in filter(Path.is_file, [*env_files.of_workspace(source.folder), source.folder / ".env"]):
+        with contextlib.suppress(ValueError):  # it may be meant for another tool
+            found |= env_files.read(file, found)
+    found |= os.environ
+    variables = {name: value for name, value in found.items() if not RESERVED_VARIABLES.fullmatch(name)}
     variables.pop("CELERY_LOADER", None)  # the shell may have read a producer's `celery.env`
     if variables.get("PYTHONBREAKPOINT") != "0":  # another debugger would have no terminal
         variables.pop("PYTHONBREAKPOINT", None)

@@ -58,7 +58,7 @@ _NOT_RUNNING: Final = {"STOPPED", "EXITED", "FATAL"}
 _BUILT: Final = "dev-built"
 _NO_ENVIRONMENT: Final = (
     "deploying a release for the app's packages, because no environment with Celery and Python 3.11 or later"
-    " is active or in .venv. To use another, name its tool, as in `poetry run clusterkit dev`"
+    " is active or in .venv. To use another, name its tool, as in `pipenv run clusterkit dev`"
 )
 
 
@@ -181,14 +181,17 @@ class _Session:
 
     def run(self) -> None:
         self._catch_signals()
-        watcher = sources.changes(self._source.folder, self._cluster.directory)
+        own = self._source.folder
+        editable = environment.editable_folders(self._prefix, self._cluster.root)
+        folders = [own, *(folder for folder in editable if not folder.is_relative_to(own))]
+        watcher = sources.changes(*folders, self._cluster.directory)
         with self._manifest, contextlib.closing(watcher):
             next(watcher)
             try:
                 self._restart()
                 self._launch_standby(service for service in self._services if service.is_worker)
                 # The rest overlaps with the app's import.
-                self._log(f"watching {self._source.folder}, with the packages in {self._prefix}")
+                self._log(f"watching {', '.join(map(str, folders))}, with the packages in {self._prefix}")
                 supervisor = Supervisor(self._cluster)
                 self._programs = list(supervisor.states())
                 self._replaced = {name for name in supervisor.running() if name.startswith(APP_SERVICES)}
@@ -219,7 +222,7 @@ class _Session:
         if code := changed - inventory:
             sources.remove_bytecode(code)
             self._restart()
-            names = sorted(str(path.relative_to(self._source.folder)) for path in code)
+            names = sorted(str(path.relative_to(self._source.folder, walk_up=True)) for path in code)
             more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
             self._log(f"{', '.join(names[:_MAX_LISTED])}{more} changed: restarting")
         if inventory:

@@ -48,7 +48,7 @@ def usual_migration(root: Path, folder: Path) -> dict[str, str]:
 def add_settings(production: Translation, folder: Path) -> None:
     """Give ``production`` a settings module, unless it has one. The code's default is for development."""
     manage = _manage(folder)
-    default = re.search(rf"{_SETTINGS}\W+([\w.]+)", _text(manage)) if manage else None
+    default = re.search(rf"{_SETTINGS}\W+(?:default\W+)?['\"]([\w.]+)", _text(manage)) if manage else None
     if not (manage and default) or _SETTINGS in {*production.environment, *production.common_secrets}:
         return
     if production.worker and production.env_files:

@@ -1,6 +1,7 @@
 """Find the Python version that a project's files name."""
 
 import re
+import sys
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -37,6 +38,11 @@ def find(folder: Path, root: Path) -> tuple[str, str]:
             return "", f"not set, because {' and '.join(sorted(found.values()))} name different versions"
         for version, name in found.items():
             return supported(version, name)
+    # The project's pins have wheels for its environment's Python, but perhaps not for a newer one.
+    environment = plain_folder.find_upwards(folder, [".venv/pyvenv.cfg", "venv/pyvenv.cfg"])
+    used = environment and re.search(r"(?m)^version\w* = (3\.\d+)", environment.read_text(errors="replace"))
+    if environment and used and used[1] != f"3.{sys.version_info.minor}":
+        return supported(used[1], environment.parent.name)
     if required := plain_folder.pyproject(folder).get("project", {}).get("requires-python"):
         return "", f"{required}, from pyproject.toml"
     return "", "each host's own"

@@ -129,6 +129,14 @@ def paths_in(folder: Path) -> list[Path]:
     return [*folder.glob(".env"), *folder.glob("*/.env")]
 
 
+def of_workspace(folder: Path) -> list[Path]:
+    """Return the `.env` of the uv workspace above ``folder``, if any. Its members run from that root."""
+    for place in (folder, *folder.parents):
+        if (place / "uv.lock").exists() or (place / ".git").exists():
+            return [*place.glob(".env")] if place != folder and (place / "uv.lock").exists() else []
+    return []
+
+
 def names_in(paths: Iterable[Path]) -> set[str]:
     """Return the variables that the readable files among ``paths`` set. Invalid lines are skipped."""
     names = set[str]()

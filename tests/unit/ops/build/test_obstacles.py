@@ -11,6 +11,7 @@ from rich.console import Console
 
 from clusterkit.ops.build import obstacles
 from clusterkit.ops.common.errors import InventoryError, ReleaseError
+from clusterkit.ops.config import app_report
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import check, prepare, up
 from clusterkit.ops.state.credentials import secrets
@@ -67,6 +68,21 @@ def test_lists_each_missing_variable_and_package_once_with_its_line(tmp_path: Pa
         "config/base.py:4: SECRET_KEY",
         "config/base.py:5: DATABASE_URL",
         "config/local.py:2: django-extensions, which is in the dependency group dev",
+    ]
+
+
+def test_names_the_variables_that_only_the_shell_or_a_workspaces_dotenv_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("CACHE_URL", "QUEUE_URL", "UNREAD"):
+        monkeypatch.setenv(name, "x")
+    code = "import os\nif os.getenv('CACHE_URL'):\n    X = os.environ['QUEUE_URL'], os.environ['HOME']"
+    files = {".git/HEAD": "", "uv.lock": "", ".env": "QUEUE_URL=y", "worker/config.py": code}
+    cluster = project(tmp_path, files | {"worker/pyproject.toml": PROJECT}, app_source="./worker")
+    messages = obstacles.of(cluster, app_report.dotenv_only(cluster))
+    assert [message.split("\n  ")[1:] for message in messages] == [
+        ["QUEUE_URL"],
+        ["CACHE_URL: {variable: CACHE_URL}"],
     ]
 
 

@@ -40,6 +40,25 @@ def test_takes_the_first_environment_that_can_run_a_worker(
         assert environment.of_project(cluster, member) == (active if is_taken else workspace)
 
 
+def test_asks_poetry_last_and_finds_the_editable_projects(
+    inventory: Inventory, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, elsewhere = inventory.root, tmp_path_factory.mktemp("poetry")
+    prefix = create_environment(elsewhere / "env", "celery-5.7.0", "shared-1", "outside-1", "copied-1")
+    (elsewhere / "poetry").write_text(f'#!/bin/sh\n[ "$*" = "env info --path" ] && echo {prefix}\n')
+    (elsewhere / "poetry").chmod(0o700)
+    monkeypatch.setenv("PATH", str(elsewhere), prepend=":")
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    assert environment.of_project(inventory.load(), root) is None
+    (root / "poetry.lock").touch()
+    assert environment.of_project(inventory.load(), root) == prefix
+    for name, folder in {"shared": root / "my lib", "outside": elsewhere, "copied": root / "old"}.items():
+        (metadata,) = prefix.glob(f"lib/*/site-packages/{name}-*")
+        origin = {"url": folder.as_uri(), "dir_info": {"editable": name != "copied"}}
+        (metadata / "direct_url.json").write_text(json.dumps(origin))
+    assert environment.editable_folders(prefix, root) == [root / "my lib"]
+
+
 def test_adds_only_the_runtime_library_to_a_complete_environment(inventory: Inventory) -> None:
     prefix = create_environment(inventory.root / ".venv", "celery-5.7.0rc1", "packaging-26.0", "redis-5.2.1")
     (library,) = environment.additions(inventory.load(), prefix, [], pytest.fail)
@@ -53,6 +72,7 @@ def test_services_get_the_inventorys_variables_and_leave_the_deployed_files_alon
     for name in ("TOKEN", "DATABASE_URL", "CLUSTERKIT_EXPORT"):
         monkeypatch.setenv(name, "of the shell")
     inventory.settings(environment="environment: {TOKEN: \"a,b='c' #%\"}")
+    (inventory.root / ".env").write_text("DATABASE_URL=of the file\nBUCKET=of the file\n")
     cluster = inventory.load().model_copy(update={"home": inventory.root / "home"})
     app = App(cluster, secrets.generate(cluster.own_users), app_environment.load(cluster), "dev")
     source = Source(inventory.root, inventory.root / "src")
@@ -63,6 +83,7 @@ def test_services_get_the_inventorys_variables_and_leave_the_deployed_files_alon
     assert worker.environment["TOKEN"] == "a,b='c' #%"
     assert worker.environment["PYTHONPATH"] == f"{source.import_root}:/added"
     assert worker.environment["DATABASE_URL"] == "of the shell"
+    assert worker.environment["BUCKET"] == "of the file"
     assert "CLUSTERKIT_EXPORT" not in worker.environment
     assert [path for path in cluster.home.rglob("*") if path.is_file()] == []
     for service, has_login in ((worker, True), (check, False)):

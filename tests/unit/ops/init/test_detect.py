@@ -146,6 +146,7 @@ def test_separates_configured_queues_from_those_in_calls(tmp_path: Path) -> None
         ),
         ({"Dockerfile": "ARG PYTHON_VERSION=3.15\nFROM python:$PYTHON_VERSION"}, "3.15", "from Dockerfile"),
         ({"Dockerfile-a": "FROM python:3.12", "Dockerfile-b": "FROM python:3.13"}, "", "different versions"),
+        ({".venv/pyvenv.cfg": "home = /usr/bin\nversion_info = 3.13.2"}, "3.13", "3.13, from .venv"),
         ({"runtime.txt": "python-3.8.1"}, "3.11", "3.8 from runtime.txt is not supported"),
         ({"pyproject.toml": "[project]\nrequires-python = '>=3.12'"}, "", ">=3.12, from pyproject.toml"),
     ],

@@ -81,7 +81,7 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
     with Progress(f"cluster {cluster.name}: check", phases, console) as progress:
         progress.start(prepare.BUILD)
         try:
-            progress.notify(*obstacles.of(cluster))
+            progress.notify(*obstacles.of(cluster, app_report.dotenv_only(cluster)))
             built = build_here(cluster, progress.doing)
         except ReleaseError:
             progress.notify(*([str(environment)] if isinstance(environment, PreflightError) else ()))

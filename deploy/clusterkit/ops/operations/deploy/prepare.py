@@ -9,10 +9,17 @@ lazy from collections.abc import Collection, Mapping
 
 lazy from rich.console import Console
 
-from clusterkit.ops.build import release, servers
+from clusterkit.ops.build import obstacles, release, servers
 from clusterkit.ops.common.errors import InventoryError, PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, advisories, broker_packages, broker_versions, cluster_files
+from clusterkit.ops.config import (
+    addresses,
+    advisories,
+    app_report,
+    broker_packages,
+    broker_versions,
+    cluster_files,
+)
 from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
 from clusterkit.ops.config.roles import preflight as preflight_role
@@ -150,6 +157,8 @@ def check_and_build(  # noqa: PLR0913 - options by name
     If ``release_id`` is given, use that existing release. Nothing is deployed; only caches are written.
     """
     current = Record.load(cluster).target
+    if not (current or release_id):  # later, the app is known to work despite them
+        progress.notify(*obstacles.of(cluster, app_report.dotenv_only(cluster)))
     with early or EarlyBuild(cluster, release_id) as build:
         hosts = {**known, **check_hosts(cluster, progress, only=check)}
         build.show(progress)
