@@ -26,6 +26,7 @@ from tests.benchmarks import (
     pages,
     replicas,
     report,
+    retry,
     scene,
     sizing,
     startup,
@@ -47,9 +48,20 @@ if TYPE_CHECKING:
 WORKLOADS = {module.WORKLOAD.name: module.WORKLOAD for module in (publish, drain, waiting, collect)} | {
     workload.name: workload for workload in dask.WORKLOADS
 }
-#: The benchmarks that deploy clusters of their own, and can measure another checkout too.
-SEPARATE = (everyday.NAME, web.NAME, startup.NAME, history.NAME, pages.NAME, editing.NAME, commands.NAME)
-#: Those of them that start stock Celery too.
+#: The benchmarks that deploy clusters of their own.
+SEPARATE = (
+    everyday.NAME,
+    web.NAME,
+    startup.NAME,
+    history.NAME,
+    pages.NAME,
+    editing.NAME,
+    commands.NAME,
+    retry.NAME,
+)
+#: Those of them that can measure another checkout too.
+_PAIRED = tuple(name for name in SEPARATE if name != pages.NAME)
+#: Those that start stock Celery too.
 _SYSTEMS = {everyday.NAME, web.NAME}
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
@@ -109,10 +121,10 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     _check_everyday(parser, options)
     _check_peers(parser, options)
     if ((options.work or options.no_stock) and separate not in _SYSTEMS) or (
-        options.against and not separate
+        options.against and separate not in _PAIRED
     ):
         parser.error(
-            f"WORK and NOSTOCK need BENCH=everyday or web, and AGAINST needs one of {', '.join(SEPARATE)}"
+            f"WORK and NOSTOCK need BENCH=everyday or web, and AGAINST needs one of {', '.join(_PAIRED)}"
         )
     if options.against:
         options.against = options.against.resolve()
@@ -186,6 +198,10 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
         console.print_json(json.dumps(found))
 
 
+def _other(options: argparse.Namespace) -> dict[str, str]:
+    return {"other checkout": machine.hardware(options.against)["kit"]} if options.against else {}
+
+
 def _setup(options: argparse.Namespace) -> tuple[Setup, dict[str, str]]:
     """Return the systems that the options ask for, and a description of them and of the machine."""
     there = machine.hardware(ROOT)
@@ -194,8 +210,6 @@ def _setup(options: argparse.Namespace) -> tuple[Setup, dict[str, str]]:
     there |= {
         name: f"{value:g} ms per flush" if name == "disk" else str(value) for name, value in chosen.items()
     }
-    if options.against:
-        there["other checkout"] = machine.hardware(options.against)["kit"]
     return setup, there
 
 
@@ -213,6 +227,7 @@ def run_web(options: argparse.Namespace, console: Console, errors: Console) -> N
 def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
     setup, there = _setup(options)
+    there |= _other(options)
     results: list[everyday.Result] = []
     found: dict[str, Any] = {"bench": everyday.NAME, "machine": there, "results": []}
     path = ROOT / ".cluster" / f"{time.strftime('%Y%m%d-%H%M%S')}-{everyday.NAME}.json"
@@ -236,9 +251,8 @@ def run_everyday(options: argparse.Namespace, console: Console, errors: Console)
 
 def run_startup(options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Measure deployments of the local cluster, and print their table."""
-    there, checkouts = machine.hardware(ROOT), {"this": ROOT}
+    there, checkouts = machine.hardware(ROOT) | _other(options), {"this": ROOT}
     if options.against:
-        there["other checkout"] = machine.hardware(options.against)["kit"]
         checkouts = {"other": options.against, **checkouts}
     repeats = 1 if options.quick else options.repeats
     with Progress("bench", [startup.NAME], errors) as progress:
@@ -288,8 +302,7 @@ def _print(
     options: argparse.Namespace, console: Console, there: dict[str, str], results: Any, table: str
 ) -> None:
     """Print the ``table`` of a separate benchmark, or its ``results`` as JSON."""
-    if options.against:
-        there["other checkout"] = machine.hardware(options.against)["kit"]
+    there |= _other(options)
     if options.json:
         console.print_json(data=[{"bench": options.bench[0], "machine": there, "results": results}])
     else:
@@ -301,6 +314,14 @@ def run_commands(options: argparse.Namespace, console: Console, _errors: Console
     there = machine.hardware(ROOT)
     results = commands.measure(options.against, 1 if options.quick else options.repeats, options.port_base)
     _print(options, console, there, results, commands.markdown(results))
+
+
+def run_retry(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure a retry of many failed tasks, and print its table."""
+    there, tasks = machine.hardware(ROOT), 2_000 if options.quick else retry.TASKS
+    say = functools.partial(errors.out, highlight=False)
+    results = retry.measure(options.against, options.port_base, say, repeats=options.repeats, tasks=tasks)
+    _print(options, console, there, results, retry.markdown(tasks, results))
 
 
 def run_soak(options: argparse.Namespace, console: Console, errors: Console) -> None:
@@ -355,6 +376,7 @@ _RUNNERS = {
     pages.NAME: run_pages,
     editing.NAME: run_editing,
     commands.NAME: run_commands,
+    retry.NAME: run_retry,
     soak.NAME: run_soak,
     replicas.NAME: run_replicas,
 }

@@ -37,14 +37,15 @@ def measure(against: Path | None, repeats: int, port_base: int) -> Results:
         places = list(zip([ROOT, against or ROOT], sorted(Path(folder).glob("[01]/*")), strict=False))
         for name, words in _COMMANDS.items():
             # The first round compiles the modules.
-            _, *rounds = ([_run(*place, words) for place in places] for _ in range(repeats + 1))
+            _, *rounds = ([run(*place, words) for place in places] for _ in range(repeats + 1))
             results[name] = {
-                kind: [[run[kind] for run in pair] for pair in rounds] for kind in ("wall", "CPU")
+                kind: [[times[kind] for times in pair] for pair in rounds] for kind in ("wall", "CPU")
             }
     return results
 
 
-def _run(checkout: Path, inventory: Path, words: list[str]) -> dict[str, float]:
+def run(checkout: Path, inventory: Path, words: list[str]) -> dict[str, float]:
+    """Return the "wall" and "CPU" seconds of a command. Raise `MeasureError` if it fails."""
     command = [str(checkout / ".venv" / "bin" / "clusterkit"), *words]
     environment = {"PATH": os.environ["PATH"], "HOME": str(Path.home()), "CLUSTER": str(inventory)}
     cpu, started = sum(os.times()[2:4]), time.monotonic()

@@ -17,7 +17,7 @@ from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.core import backoff
 from clusterkit.runtime.core.config.capabilities import fitted
 from clusterkit.runtime.core.store import revokes
-from clusterkit.runtime.errors import UnknownTaskError
+from clusterkit.runtime.errors import PublishTimeoutError, UnknownTaskError
 from clusterkit.runtime.monitor.queues import messages
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, FAILURES, Selection, Source
 from clusterkit.runtime.worker.settle import failed_tasks
@@ -138,3 +138,14 @@ def test_a_retry_on_the_page_keeps_a_task_that_the_release_lacks(
     text = commands.job(*ids, is_retry=True).result().message
     assert "1 kept and not retried: the deployed release has no task 'removed'" in text
     assert (kept(commands), live.waiting(QUEUE)) == (ids[:1], 1)
+
+
+def test_a_retry_that_fills_its_queue_leaves_each_task_in_one_place(commands: Commands) -> None:
+    ids, channel = [commands.put(DEAD_LETTERS, **DEATH) for _ in range(450)], commands.faults.channel
+    arguments = {"x-max-length": 250, "x-overflow": "reject-publish"}
+    channel.queue_declare("small", durable=True, auto_delete=False, arguments=arguments)
+    with pytest.raises(PublishTimeoutError, match="queue small is full"):
+        dead_letters.replay(commands.model, Selection(), to="small", report=str)
+    moved = [copy.headers["id"] for copy in iter(lambda: channel.basic_get("small", no_ack=True), None)]
+    channel.queue_delete("small")
+    assert (moved, kept(commands)) == (ids[:250], ids[250:])

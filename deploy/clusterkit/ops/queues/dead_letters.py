@@ -235,8 +235,8 @@ def replay(  # noqa: PLR0913 - options by name
 ) -> Replayed:
     """Republish the matching dead letters to their original queues, or to ``to``.
 
-    Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
-    message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
+    Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate
+    messages but not lose one. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
     skipped unless ``to`` is set. Revoked tasks are always skipped. ``on_task`` receives each outcome.
 
@@ -253,6 +253,11 @@ def replay(  # noqa: PLR0913 - options by name
     if surveyed.matched and surveyed.matched == surveyed.skipped.total():
         raise _AllSkippedError(surveyed.skipped, selection.source)
     replayed = Replayed()
+
+    def note(dead: DeadLetter, outcome: Outcome) -> None:
+        on_task(dead.id, outcome)
+        report(f"{replayed.number} of {surveyed.matched} retried")
+
     with (
         _advising_until(selection, replayed),
         Results(file, report) as results,
@@ -266,16 +271,15 @@ def replay(  # noqa: PLR0913 - options by name
             sole_reader(cluster, connection, selection.source.queue) as reader,
             interruptible() as interrupted,
         ):
-            for dead in _parsed(cluster, reader, selection):
-                if interrupted():
-                    raise InterruptedByUserError(
-                        f"interrupted: retried {replayed.number} of {surveyed.matched}"
-                        f" {selection.source.noun}s; the rest are still in the queue",
-                        next_step="run the same command to resume",
-                    )
-                if _is_selected(dead, selection, surveyed):
-                    on_task(dead.id, results.replay(dead, destination, publisher, reader, replayed))
-                    report(f"{replayed.number} of {surveyed.matched} retried")
+            letters = itertools.takewhile(lambda _: not interrupted(), _parsed(cluster, reader, selection))
+            selected = (dead for dead in letters if _is_selected(dead, selection, surveyed))
+            results.replay(selected, destination, publisher, reader, replayed, note)
+        if interrupted() and replayed.handled < surveyed.matched:
+            raise InterruptedByUserError(
+                f"interrupted: retried {replayed.number} of {surveyed.matched}"
+                f" {selection.source.noun}s; the rest are still in the queue",
+                next_step="run the same command to resume",
+            )
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _AllSkippedError(replayed.left, selection.source)
     return replayed

@@ -70,9 +70,10 @@ class DeadLetters:
             self.before(message.tag)
             yield message
 
-    def move(self, message: Message, queue: str, remove: Callable[[], None]) -> None:
-        self.replayed.append((queue, message))
-        remove()
+    def move_all(self, moves: list[tuple[Message, Callable[[], None]]], queue: str) -> None:
+        for message, remove in moves:
+            self.replayed.append((queue, message))
+            remove()
 
     def remove(self, message: Message) -> None:
         self.queued.remove(message)
@@ -197,12 +198,20 @@ def test_an_interrupted_retry_advises_a_filter_that_excludes_new_failures(
         if dead.replayed:
             raise ClusterUnreachableError(f"lost at {number}", next_step="run the same command to resume")
 
-    dead.queued, dead.before = [dead_letter(1), dead_letter(2)], interrupt
+    dead.queued, dead.before = [*map(dead_letter, range(500))], interrupt
     start = datetime.now(UTC).replace(microsecond=0)
     with pytest.raises(ClusterUnreachableError) as error:
         dead_letters.replay(cluster, Selection(source=FAILURES), report=lambda _: None)
     (until,) = re.findall(r"to resume; add --until (\S+)", error.value.next_step)
     assert start <= datetime.fromisoformat(f"{until}Z") <= datetime.now(UTC)
+
+
+def test_ctrl_c_stops_a_retry_with_every_message_in_one_place(cluster: Cluster, dead: DeadLetters) -> None:
+    dead.queued = [*map(dead_letter, range(500))]
+    dead.before = lambda number: dead.replayed and number == 250 and signal.raise_signal(signal.SIGINT)
+    with pytest.raises(InterruptedByUserError, match="retried 250 of 500"):
+        replay(cluster)
+    assert (len(dead.replayed), tags(dead.queued)) == (250, [*range(250, 500)])
 
 
 def test_search_and_kind_select_by_what_is_shown(

@@ -11,6 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import amqp
 import pytest
@@ -22,7 +23,7 @@ from clusterkit.runtime.contract.headers import DEATHS, FAILURE, PRIORITY
 from clusterkit.runtime.monitor.queues.dead_message import DEAD, DeadLetter, Selection
 from clusterkit.runtime.monitor.queues.failure_groups import Groups
 from clusterkit.runtime.monitor.queues.messages import Message
-from clusterkit.runtime.monitor.queues.replay import Destination, Results
+from clusterkit.runtime.monitor.queues.replay import Destination, Replayed, Results
 from tests.support.inputs import malformed_messages
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
@@ -78,9 +79,14 @@ SKIPPED = {
 def results() -> Iterator[Results]:
     """Yield `Results` with a store that is empty, and encodes the keys as redis-py does."""
     file: Any = FILE
-    with Results(file, pytest.fail) as found:
+    with Results(file, pytest.fail) as found, contextlib.ExitStack() as stack:
         encode = found._store.get_encoder().encode
-        found._store.execute_command = lambda *words, **_: None if list(map(encode, words)) else 0  # type: ignore[method-assign]
+
+        def execute(pipe: Any) -> list[None]:
+            return [None for words, _ in pipe.command_stack if list(map(encode, words))]
+
+        found._store.execute_command = lambda *words, **_: [] if list(map(encode, words)) else 0  # type: ignore[method-assign]
+        stack.enter_context(mock.patch.object(type(found._store.pipeline()), "execute", execute))
         yield found
 
 
@@ -96,12 +102,18 @@ def handle(message: Message) -> bool:
     assert not Selection(search="no-such-word").matches(dead)
     with tempfile.TemporaryDirectory() as folder, files.Writer(Path(folder, "saved"), "unit", "dead") as file:
         file.add(dead.message)
-    if Destination((), (), "cpu", force=True).skip_reason(dead):
+    if (destination := Destination((), (), "cpu", force=True)).skip_reason(dead):
         return False
     sent: list[amqp.Message] = []
-    broker: Any = SimpleNamespace(move=lambda copy, *_: sent.append(copy.to_publish()), remove=id)
+
+    def move_all(moves: list[Any], _: str) -> None:
+        ((copy, remove),) = moves
+        sent.append(copy.to_publish())
+        remove()
+
+    broker: Any = SimpleNamespace(move_all=move_all, remove=id)
     with results() as store:
-        assert store.resend(dead, "cpu", broker, broker)
+        store.replay([dead], destination, broker, broker, Replayed(), lambda *_: None)
     return bool(sent[0]._serialize_properties())
 
 

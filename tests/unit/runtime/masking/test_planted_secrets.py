@@ -155,8 +155,10 @@ def test_a_retry_sends_the_arguments_unchanged_and_announces_no_secret(
     monkeypatch.setattr(replay.Results, "_call", lambda *_: None)
     destination = replay.Destination((), ["cpu"], "cpu", force)
     publisher = Publisher(connection, destination)
-    assert replay.Results(Mock(), print).replay(dead, destination, publisher, Mock(), replay.Replayed())
-    sent = connection.channel().basic_publish_confirm.call_args.args[0]
+    published = Mock(side_effect=lambda *_, **__: publisher._note(1, False, is_accepted=True))
+    monkeypatch.setattr("amqp.Channel.basic_publish", published)
+    replay.Results(Mock(), print).replay([dead], destination, publisher, Mock(), replay.Replayed(), Mock())
+    sent = published.call_args.args[1]
     assert sent.body == dead.message.body
     assert all(sent.headers[name] == before[name] for name in ("argsrepr", "kwargsrepr"))
     assert not planted.leaks({"event": json.dumps(announced.call_args.args[-1])})

@@ -7,6 +7,7 @@ are "settled": the failure has been stored, or the message has been resent.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from celery import states
@@ -53,6 +54,16 @@ class Death(NamedTuple):
     """How often the message has been dead-lettered, including before replays."""
 
 
+class Resent(NamedTuple):
+    """A task whose message was resent, or a later step of that task's chain."""
+
+    death: Death
+    times: int
+    """How often the resent message had been dead-lettered."""
+    before: bytes | None = None
+    """The task's stored result just before the resend."""
+
+
 def is_settled(store: redis.Redis, death: Death) -> bool:
     """Return whether a dead-lettered message was handled: its failure was stored, or it was resent."""
     return int(store.get(PREFIX + death.identity) or 0) >= death.number
@@ -92,18 +103,29 @@ def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
     return bool(value and publish_ids.succeeded(headers, decode(value)))
 
 
-def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
-    """Record that a dead-lettered message was resent, and reset its task to PENDING by deleting the failure.
+def results(store: redis.Redis, task_ids: Iterable[str]) -> list[bytes | None]:
+    """Return the `result` of each task, in one round trip."""
+    with store.pipeline(transaction=False) as pipe:
+        for task_id in task_ids:
+            pipe.get(_key(task_id))
+        return pipe.execute()
 
-    Pass the task's stored result from just before the resend as ``before``. The resent task may already have
-    failed again, and comparing with ``before`` keeps that new failure from being deleted.
+
+def replayed(store: redis.Redis, resent: Sequence[Resent]) -> None:
+    """Record that dead-lettered messages were resent, and reset their tasks to PENDING.
+
+    A resent task may already have failed again, and that new failure stays.
     """
-    stored = result(store, death.task_id) or b""
-    is_stale = _death_number(stored) or (
-        stored == before and decode(stored).get("status") in states.EXCEPTION_STATES
-    )
-    old = stored if stored and is_stale else b""
-    store.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
+    current = results(store, (each.death.task_id for each in resent))
+    with store.pipeline(transaction=False) as pipe:
+        for (death, times, before), stored in zip(resent, current, strict=True):
+            is_stale = stored and (
+                (stored == before and decode(stored).get("status") in states.EXCEPTION_STATES)
+                or 0 < _death_number(stored) <= times
+            )
+            old = stored if stored and is_stale else b""
+            pipe.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
+        pipe.execute()
 
 
 def _key(task_id: str) -> str:

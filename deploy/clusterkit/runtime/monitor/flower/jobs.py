@@ -127,10 +127,12 @@ class Job:
 
     def _restore(self, app: Celery, file: ClusterFile, results: Results) -> None:
         def letters() -> Iterator[DeadLetter]:
+            found: set[str] = set()
             for path in sorted((self.state / dump_file.DROPPED).glob("*.jsonl"), reverse=True):
-                if len(self.seen) < len(self.tasks):
-                    selected = self._selected(dump_file.messages(path))
-                    yield from (dead for dead in selected if dead.id not in self.seen)
+                for dead in self._selected(dump_file.messages(path)) if len(found) < len(self.tasks) else ():
+                    if dead.id not in found:
+                        found.add(dead.id)
+                        yield dead
 
         with connected(app, file) as publishing:
             self._replay(letters(), cast("Reader", _File()), publishing, file, results)
@@ -145,8 +147,7 @@ class Job:
     ) -> None:
         publisher = Publisher(connection, file)
         destination = Destination(results.deployed_tasks(), file.queues)
-        for dead in letters:
-            self._note(dead, results.replay(dead, destination, publisher, reader, self.done))
+        results.replay(letters, destination, publisher, reader, self.done, self._note)
 
     def _drop(self, reader: Reader, source: Source, file: ClusterFile) -> None:
         """Move the selected messages to a new file."""

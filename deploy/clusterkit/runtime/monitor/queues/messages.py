@@ -11,13 +11,15 @@ import random
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import compress
 from typing import Any, Final, Protocol, Self, TypeVar
 
 import amqp
 from amqp import serialization, spec
-from amqp.exceptions import AMQPError, MessageNacked, NotFound
+from amqp.exceptions import AMQPError, NotFound
 from kombu import Connection
 
 from clusterkit.runtime.compat.amqp.delays import delayed_key
@@ -373,29 +375,37 @@ class HasQueues(Protocol):
 
 
 class Publisher:
-    """A publisher that waits for the broker to confirm each message."""
+    """A publisher that waits for the broker's confirms. After an error, do not use it again."""
 
     def __init__(self, connection: Connection, cluster: HasQueues) -> None:
         self._channel: Any = connection.channel()
         self._connection = connection
         self._queues = cluster.queues
-
-    def move(self, message: Message, queue: str, remove: Callable[[], object], *, delay: int = 0) -> None:
-        """`publish` ``message``, and call ``remove`` for its original once the broker has confirmed the copy.
-
-        Every command and page moves messages this way. An error or a kill can therefore duplicate a message,
-        but cannot lose it. The worker's counterpart is in `worker.settle.republish`.
-        """
-        self.publish(message, queue, delay=delay)
-        remove()
+        #: The number of published messages, which is the delivery tag of the latest.
+        self._count = 0
+        #: Delivery tag -> whether the broker has accepted the message, or None until it answers.
+        self._answers: dict[int, bool | None] = {}
+        self._channel.events["basic_ack"].add(partial(self._note, is_accepted=True))
+        self._channel.events["basic_nack"].add(partial(self._note, is_accepted=False))
 
     def publish(self, message: Message, queue: str, *, delay: int = 0) -> None:
-        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds.
+        """Publish ``message`` to ``queue``, delayed by ``delay`` seconds. Raise as `move_all` does."""
+        self.move(message, queue, lambda: None, delay=delay)
 
-        After an error, do not use this publisher again.
+    def move(self, message: Message, queue: str, remove: Callable[[], object], *, delay: int = 0) -> None:
+        """`move_all` with one message."""
+        self.move_all([(message, remove)], queue, delay=delay)
+
+    def move_all(
+        self, moves: Sequence[tuple[Message, Callable[[], object]]], queue: str, *, delay: int = 0
+    ) -> None:
+        """Publish messages, and call the function that removes each one's original if the copy is confirmed.
+
+        Every command and page moves messages this way. An error or a kill can therefore duplicate these
+        messages, but cannot lose one. The worker's counterpart is in `worker.settle.republish`.
 
         Raises:
-            PublishTimeoutError: the queue is full, or no confirm arrived (the message may be queued anyway).
+            PublishTimeoutError: the queue is full, or no confirm arrived (a message may be queued anyway).
             BadInputError: the queue does not exist, or is a control queue.
         """
         if queue.endswith(".pidbox"):  # a producer can name any queue in a dead letter's headers
@@ -403,27 +413,46 @@ class Publisher:
                 f"{queue} is the control queue of a worker node, which would run the message as a command",
                 next_step="drop the message, or send it to a queue of the inventory",
             )
-        # Route like a producer. Queues outside the inventory have no binding to the task exchange.
-        exchange, key = EXCHANGE if queue in self._queues else "", queue
-        content = message.to_publish()
-        if delay:
-            exchange, key = DELAY_EXCHANGE, delayed_key(delay, queue)
-            priority = content.properties.get("priority")
-            content.properties["priority"] = priorities.fitted(priority, self._channel.connection, key)
+        self._answers = dict.fromkeys(range(self._count + 1, self._count + 1 + len(moves)))
         try:
-            self._channel.basic_publish_confirm(
-                content,
-                exchange,
-                key,
-                mandatory=True,
-                timeout=_CONFIRM_TIMEOUT,
-                confirm_timeout=_CONFIRM_TIMEOUT,
-            )
-        except MessageNacked:
+            self._send([message for message, _ in moves], queue, delay)
+        finally:
+            for message, remove in compress(moves, self._answers.values()):
+                self._announce(message, queue)
+                remove()
+        if not all(self._answers.values()):
             raise PublishTimeoutError(
                 f"the broker refused a message: queue {queue} is full",
                 next_step="wait for the queue to shrink, then run the same command to resume",
-            ) from None
+            )
+
+    def _note(self, tag: int, multiple: bool, *, is_accepted: bool) -> None:  # noqa: FBT001 - py-amqp's call
+        for earlier in range(next(iter(self._answers)) if multiple else tag, tag + 1):
+            if self._answers[earlier] is None:
+                self._answers[earlier] = is_accepted
+
+    def _send(self, messages: Iterable[Message], queue: str, delay: int) -> None:
+        """Publish ``messages``, and wait until the broker has answered for each."""
+        # Route like a producer. Queues outside the inventory have no binding to the task exchange.
+        exchange, key = EXCHANGE if queue in self._queues else "", queue
+        if delay:
+            exchange, key = DELAY_EXCHANGE, delayed_key(delay, queue)
+        try:
+            if not self._count:
+                self._channel.confirm_select()
+            for content in map(Message.to_publish, messages):
+                if delay:
+                    priority = content.properties.get("priority")
+                    content.properties["priority"] = priorities.fitted(
+                        priority, self._channel.connection, key
+                    )
+                self._count += 1
+                # The channel's own method may wait for each confirm.
+                amqp.Channel.basic_publish(
+                    self._channel, content, exchange, key, mandatory=True, timeout=_CONFIRM_TIMEOUT
+                )
+            while None in self._answers.values():
+                self._connection.drain_events(timeout=_CONFIRM_TIMEOUT)
         except amqp.exceptions.ChannelError as error:
             raise BadInputError(
                 f"the broker cannot route to queue {queue!r}: {error}",
@@ -436,6 +465,8 @@ class Publisher:
                 f" publishers, or the broker cannot be reached. The message may have reached queue {queue}",
                 next_step="check clusterkit status, then run the same command to resume",
             ) from error
+
+    def _announce(self, message: Message, queue: str) -> None:
         if queue in self._queues:
             body = None
             with contextlib.suppress(ValueError, TypeError, RecursionError):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections import Counter
-from collections.abc import Callable
+from collections import ChainMap, Counter, defaultdict
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.monitor.queues.dead_message import DeadLetter
     from clusterkit.runtime.monitor.queues.messages import Message, Publisher, Reader
 
-#: The number of rejection records to fetch per request.
+#: The most messages that share a request to the result store, or a wait for the broker's confirms.
 _BATCH: Final = 200
 _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
@@ -155,6 +155,11 @@ class Replayed:
         """The total number of replayed messages."""
         return self.queues.total()
 
+    @property
+    def handled(self) -> int:
+        """The number of messages with any outcome."""
+        return self.number + self.left.total() + self.succeeded + self.duplicates
+
     def result(self, summary: str, missing: int = 0) -> Result:
         """Return the result, which starts with ``summary``. ``missing`` selected tasks had no message."""
         left = dict(self.left)  # a copy, because another thread may be replaying
@@ -174,6 +179,36 @@ class Replayed:
         return Result(Outcome.of_parts(outcomes), " ".join(sentences))
 
 
+@dataclass(frozen=True)
+class _Outcomes:
+    """Removes a message unless it is skipped, and counts and reports what has happened to it."""
+
+    reader: Reader
+    done: Replayed
+    on_letter: Callable[[DeadLetter, Outcome], None]
+
+    def skipped(self, dead: DeadLetter, reason: str) -> None:
+        self.done.left[reason] += 1
+        self.on_letter(dead, Outcome.REFUSED)
+
+    def succeeded(self, dead: DeadLetter) -> None:
+        self.done.succeeded += 1
+        self._remove(dead, Outcome.ALREADY)
+
+    def merged(self, dead: DeadLetter) -> None:
+        self.done.duplicates += 1
+        self._remove(dead, Outcome.DONE)
+
+    def resent(self, dead: DeadLetter, queue: str, chords: dict[str, Outlook]) -> None:
+        self.done.queues[queue] += 1
+        self.done.chords |= chords
+        self._remove(dead, Outcome.DONE)
+
+    def _remove(self, dead: DeadLetter, outcome: Outcome) -> None:
+        self.reader.remove(dead.message)
+        self.on_letter(dead, outcome)
+
+
 class Results:
     """Clears the failure results of replayed tasks, so that callers can wait for the new results.
 
@@ -185,7 +220,7 @@ class Results:
         self._file = file
         self._report = report
         self._available = True
-        self._sent: set[bytes] = set()
+        self._sent: set[bytes | None] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -193,30 +228,70 @@ class Results:
     def __exit__(self, *_: object) -> None:
         self._store.close()
 
-    def replay(
-        self, dead: DeadLetter, destination: Destination, publisher: Publisher, reader: Reader, done: Replayed
-    ) -> Outcome:
-        """`resend` or skip ``dead``, and count the outcome in ``done``. If REFUSED, it stays in its queue."""
-        if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
-            dead.message.headers.pop(parameters.HEADER, None)
-        if reason := destination.skip_reason(dead) or self._revoked(dead):
-            done.left[reason] += 1
-            return Outcome.REFUSED
-        call = call_of(dead)
-        if call in self._sent:
-            reader.remove(dead.message)
-            done.duplicates += 1
-            return Outcome.DONE
-        # Before the retry, which may end the chord.
-        chords = {chord: self._outlook(dead) for chord in [dead.chord] if chord and chord not in done.chords}
-        if not self.resend(dead, destination.queue(dead), publisher, reader):
-            done.succeeded += 1
-            return Outcome.ALREADY
-        if call:
+    def replay(  # noqa: PLR0913, PLR0917
+        self,
+        letters: Iterable[DeadLetter],
+        destination: Destination,
+        publisher: Publisher,
+        reader: Reader,
+        done: Replayed,
+        on_letter: Callable[[DeadLetter, Outcome], None],
+    ) -> None:
+        """Republish, remove or skip each of ``letters``, and count it in ``done``.
+
+        ``on_letter`` is told each outcome. A message that is REFUSED stays in its queue.
+        """
+        for batch in batches(letters, lambda dead: len(dead.message.body), _BATCH):
+            self._replay(batch, destination, publisher, _Outcomes(reader, done, on_letter))
+
+    def _replay(
+        self, batch: list[DeadLetter], destination: Destination, publisher: Publisher, outcomes: _Outcomes
+    ) -> None:
+        is_any_revoked = self._is_revoked(batch)
+        moves: dict[str, list[tuple[Message, Callable[[], None]]]] = defaultdict(list)
+        calls: set[bytes | None] = set()
+        duplicates: list[DeadLetter] = []
+        resent: list[settled.Resent] = []
+        chords = ChainMap({}, outcomes.done.chords)
+
+        def confirmed(dead: DeadLetter, call: bytes | None, chord: str, tasks: list[settled.Resent]) -> None:
+            resent.extend(tasks)
             self._sent.add(call)
-        done.queues[destination.queue(dead)] += 1
-        done.chords |= chords
-        return Outcome.DONE
+            outcomes.resent(dead, destination.queue(dead), {chord: chords[chord]} if chord else {})
+
+        for dead, tasks in zip(batch, self._tasks(batch), strict=True):
+            is_revoked = is_any_revoked and self._is_revoked([dead])
+            if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
+                dead.message.headers.pop(parameters.HEADER, None)
+            if reason := destination.skip_reason(dead) or (REVOKED if is_revoked else ""):
+                outcomes.skipped(dead, reason)
+            elif (call := call_of(dead)) and (call in calls or call in self._sent):
+                duplicates.append(dead)
+            elif dead.failure and tasks and settled.has_succeeded(dead.message.headers, tasks[0].before):
+                outcomes.succeeded(dead)
+            else:
+                calls.add(call)
+                if (chord := dead.chord) and chord not in chords:  # before the retry, which may end the chord
+                    chords[chord] = self._outlook(dead)
+                move = for_replay(dead), partial(confirmed, dead, call, chord, tasks)
+                moves[destination.queue(dead)].append(move)
+        try:
+            for queue, of_queue in moves.items():
+                publisher.move_all(of_queue, queue)
+        finally:
+            self._call(partial(settled.replayed, self._store, resent))
+        for dead in duplicates:  # only now is the other copy safe
+            outcomes.merged(dead)
+
+    def _tasks(self, batch: list[DeadLetter]) -> list[list[settled.Resent]]:
+        """Return the task of each message and the later steps of its chain, with their stored results."""
+        deaths = list(map(_deaths, batch))
+        task_ids = [death.task_id for of_letter in deaths for death in of_letter]
+        stored = iter(self._call(partial(settled.results, self._store, task_ids)) or ())
+        return [
+            [settled.Resent(death, dead.times, next(stored, None)) for death in of_letter]
+            for dead, of_letter in zip(batch, deaths, strict=True)
+        ]
 
     def _outlook(self, dead: DeadLetter) -> Outlook:
         outlook = self._call(partial(chord_outlook.read, self._store, self._file, dead.chord_group))
@@ -226,29 +301,14 @@ class Results:
         """Return the task names that the last deployment has stored; none if they are unknown."""
         return frozenset(json.loads(self._call(partial(self._store.get, store_keys.TASKS)) or "[]"))
 
-    def _revoked(self, dead: DeadLetter) -> str:
-        """Return `REVOKED` if the id or a stamp of ``dead`` is revoked, or else ""."""
-        stamps = dead.message.headers.get("stamps")
-        names = revokes.names_of(dead.id, stamps if isinstance(stamps, dict) else None)
+    def _is_revoked(self, letters: list[DeadLetter]) -> bool:
+        """Return whether the id or a stamp of any of ``letters`` is revoked."""
+        names: list[str] = []
+        for dead in letters:
+            stamps = dead.message.headers.get("stamps")
+            names += revokes.names_of(dead.id, stamps if isinstance(stamps, dict) else None)
         encodable = [name.encode(errors="backslashreplace").decode() for name in names]
-        return REVOKED if self._call(partial(revokes.has, self._store, encodable)) else ""
-
-    def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
-        """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
-
-        Return False if the task failed but has since succeeded. The message is then removed, not republished.
-        """
-        headers = dead.message.headers
-        deaths = [settled.Death(dead.id, identity(dead.id, headers), dead.times)] if dead.id else []
-        deaths += [settled.Death(follower, follower, 0) for follower in dead.followers if dead.id]
-        before = [self._call(partial(settled.result, self._store, death.task_id)) for death in deaths]
-        if dead.failure and before and settled.has_succeeded(headers, before[0]):
-            reader.remove(dead.message)
-            return False
-        publisher.move(for_replay(dead), queue, partial(reader.remove, dead.message))
-        for death, result in zip(deaths, before, strict=True):
-            self._call(partial(settled.replayed, self._store, death, result))
-        return True
+        return bool(self._call(partial(revokes.has, self._store, encodable)))
 
     def _call(self, request: Callable[[], Any]) -> Any:
         if not self._available:
@@ -262,6 +322,13 @@ class Results:
                 f" tasks are not recognized: {error}"
             )
             return None
+
+
+def _deaths(dead: DeadLetter) -> list[settled.Death]:
+    if not dead.id:
+        return []
+    own = settled.Death(dead.id, identity(dead.id, dead.message.headers), dead.times)
+    return [own, *(settled.Death(follower, follower, 0) for follower in dead.followers)]
 
 
 def _damage(dead: DeadLetter) -> str:

@@ -685,21 +685,26 @@ def test_dead_letter_outcome_is_stored_once_and_never_over_a_success_or_replay(s
             worker.client, settled.Death(task, task, number), value("FAILURE", number).decode(), 60
         )
 
+    def replay(task: str, before: bytes | None = None) -> None:
+        settled.replayed(operator, [settled.Resent(settled.Death(task, task, 1), 1, before)])
+
     assert end("dies", 1)
     assert end("dies", 1), "the notifier died halfway, and another one continues"
-    settled.replayed(operator, settled.Death("dies", "dies", 1))
+    replay("dies")
     assert settled.result(operator, "dies") is None
     assert not end("dies", 1), "the notification came after the replay"
     assert end("dies", 2)
+    replay("dies")
+    assert settled.result(operator, "dies"), "the resent task has died again before the old death was settled"
 
     worker.store_result("works", 1, "SUCCESS")
     assert not end("works", 1), "delivered again after its success, and dead then"
-    settled.replayed(operator, settled.Death("works", "works", 1), settled.result(operator, "works"))
+    replay("works", settled.result(operator, "works"))
     assert worker.get_result("works") == 1
 
     worker.store_result("raises", ValueError("no"), "FAILURE")  # with acks_on_failure=False
     assert not end("raises", 1)
-    settled.replayed(operator, settled.Death("raises", "raises", 1), settled.result(operator, "raises"))
+    replay("raises", settled.result(operator, "raises"))
     assert settled.result(operator, "raises") is None
 
 
