@@ -1,5 +1,6 @@
 """The ``clusterkit lab`` commands, which manage a lab: Docker containers that act as test hosts."""
 
+import ipaddress
 import os
 from dataclasses import asdict
 from typing import Annotated
@@ -112,7 +113,8 @@ def lab_destroy(
 ) -> None:
     """Delete the lab, or one of its hosts.
 
-    Deletes the hosts with all their data, and the lab's network, SSH keys and inventory.
+    Deletes the hosts with all their data, and the lab's network, SSH keys and generated
+    inventory files.
 
     \b
     Examples:
@@ -145,6 +147,8 @@ def _show_up(lab: str, done: labs.Up) -> None:
             f"{host} exceeds the requested number of hosts. To delete it:"
             f" clusterkit lab destroy --lab {lab} --host {host}"
         )
+    gateway = ipaddress.ip_network(f"{min(done.addresses.values())}/24", strict=False)[1]
+    print_line(f"the hosts reach this machine at {gateway}")
     print_line(f"next: clusterkit up --cluster {lab}   (inventory: deploy/clusters/{lab})")
 
 

@@ -18,6 +18,8 @@ This directory contains its passwords: keep it private.
 
 ## Install
 
+An existing Celery or Django program can skip this: see "Without installing anything".
+
 ```sh
 ${copy}pip install ./$wheel     # in your program's virtual environment
 ```

@@ -432,6 +432,7 @@ def test_lab_up_suggests_deleting_excess_hosts(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(lab, "up", lambda *_: done)
     output = call("up", "--lab", "x").stdout
     assert "lab x: 8 host(s) reachable by SSH after 2.3 s (1 new)" in output
+    assert "the hosts reach this machine at 198.18.4.1\n" in output
     assert output.index("clusterkit lab destroy --lab x --host h8") < output.index(
         "clusterkit lab destroy --lab x --host h7"
     )
