@@ -179,7 +179,7 @@ def test_a_task_survives_three_minutes_at_a_breakpoint_on_every_pool(cluster: Pr
 def test_dev_follows_the_apps_queues_and_shares_its_servers_with_up(cluster: ProjectCluster) -> None:
     def starts_servers() -> bool:
         with dev(cluster) as terminal:
-            started = "Preflight" in terminal.before
+            started = "cluster local: servers" in terminal.before
             assert send(cluster, "prefix").get(timeout=WAIT_TIMEOUT) == str(cluster.root / ".venv")
         return started
 
