@@ -65,6 +65,8 @@ def arguments(args: str, kwargs: str) -> str:
     parts = ["".join(map(_double_quoted, _pieces(positional.removesuffix(",")))), kwargs]
     if kwargs.startswith("{"):
         parts[1] = _keywords(_pieces(kwargs[1:].removesuffix("}")))
+    if parts[1] and not args:  # a producer that lacks the parameters' names announces no positional values
+        parts[0] = "…"
     return ", ".join(filter(None, parts))
 
 

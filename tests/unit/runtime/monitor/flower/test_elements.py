@@ -42,7 +42,7 @@ def test_a_sentence_gets_a_capital_unless_it_begins_with_a_command() -> None:
         ("(199,)", "{'customer': 'cus_199'}", '199, customer="cus_199"'),
         ("[[1, 2], (3,)]", "{}", "[1, 2], (3,)"),
         ("()", "{'a': {'b': 1}, 'c': \"it's: {\", 'd': (1,)}", 'a={"b": 1}, c="it\'s: {", d=(1,)'),
-        ("", "{'not a name': 1, 'long': 'cut of", '"not a name": 1, long=\'cut of'),
+        ("", "{'not a name': 1, 'long': 'cut of", '…, "not a name": 1, long=\'cut of'),
         ("hidden", "also hidden", "hidden, also hidden"),
         ("", "", ""),
     ],
