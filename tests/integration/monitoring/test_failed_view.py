@@ -230,14 +230,15 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
     failing.send(range(3))
     first, *rest = failing.kept()
     tasks = {letter.id: Kept(letter.message.headers[SENT], is_dead=False) for letter in (first, *rest)}
-    job, publish = Job(is_retry=True, tasks=tasks), Publisher.publish
+    job, publish = Job(is_retry=True, tasks=tasks), Publisher.move_all
 
     def once(*arguments: Any, **options: Any) -> None:
         if job.seen:
             raise ConnectionResetError
         publish(*arguments, **options)
 
-    monkeypatch.setattr(Publisher, "publish", once)
+    monkeypatch.setattr(Publisher, "move_all", once)
+    monkeypatch.setattr("clusterkit.runtime.monitor.queues.replay._BATCH", 1)
     job.run(*flower, lambda _: None)
     assert (job.done.number, "ConnectionResetError" in str(job.error)) == (1, True)
     failing.wait_for(3)
@@ -265,12 +266,12 @@ def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
 def test_loses_no_failure_if_flower_exits_during_a_retry(
     page: Page, cluster: LiveCluster, failing: Failing, stop: int
 ) -> None:
-    number = 1_000
+    number = 5_000
     failing.send(range(number))
     show(page, f"search={failing.mark}", number)
-    page.get_by_role("button", name="Retry all").click()
-    browser.confirm(page, "Retry")
-    page.get_by_text(re.compile(r"In progress\. Retried [1-9]")).wait_for()
+    browser.follow(page.get_by_role("button", name="Retry all"))
+    page.locator(".kit-confirm button").click(no_wait_after=True)
+    eventually(lambda: failing.runs().total() > number, what="the retry has begun", every=0.02)
     os.kill(cluster.pid_of("flower"), stop)
     page.goto("about:blank")
     eventually(lambda: cluster.waiting(FAILED) >= number, what="the retried tasks have failed again")
@@ -285,4 +286,4 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(
     page.get_by_text("Interrupted.").wait_for()
     newest = page.request.get("/audit?format=json").json()["actions"][0]
     assert newest["outcome"] == "interrupted"
-    assert stop == signal.SIGKILL or f"Retried {retried} of {number:,}" in newest["message"]
+    assert stop == signal.SIGKILL or f"Retried {retried:,} of {number:,}" in newest["message"]
