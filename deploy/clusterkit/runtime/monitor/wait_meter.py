@@ -8,10 +8,11 @@ Fetching a queue's first message would count as a delivery, and would miss all t
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 import time
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,7 +36,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 #: Seconds between two measurements, and for which one is valid.
-_INTERVAL, _KEPT = 3, 15
+_INTERVAL, _KEPT = 1, 15
+#: The measurements that share a reading of the broker, whose statistics change only every 5 s.
+_PER_READING: Final = 3
 #: A queue is late from a wait of over the first number of seconds, until the wait is below the second.
 _LATE, _CAUGHT_UP = 60, 30
 #: Seconds by which the history may be behind.
@@ -56,34 +59,42 @@ class WaitMeter:
         self._readings: deque[tuple[float, Mapping[str, Queue]]] = deque(maxlen=_READINGS)
         #: Delay queue -> how many it may still have of the messages that the exporter has found overdue.
         self._stalled: dict[str, int] = {}
+        #: Task queue -> how many of its ready messages the history has had in the latest measurements.
+        self._known: dict[str, deque[int]] = defaultdict(lambda: deque(maxlen=_READINGS * _PER_READING))
+        #: Task queue -> the `statistics.ready_age` that belongs to the latest reading.
+        self._ages: dict[str, float | None] = {}
 
     def run(self, recorded_until: Callable[[str], float]) -> None:
         """Call `measure` in an endless loop."""
         logged = ""
-        while True:
+        for turn in itertools.count():
             try:
-                self.measure(recorded_until)
+                self.measure(recorded_until, asks_broker=bool(logged) or not turn % _PER_READING)
                 logged = ""
             except Exception as error:  # noqa: BLE001 - the waits are unknown until the next success
                 if logged != repr(error):
                     logger.warning("cannot measure how long tasks wait: %s", logged := repr(error))
             time.sleep(_INTERVAL)
 
-    def measure(self, recorded_until: Callable[[str], float]) -> None:
+    def measure(self, recorded_until: Callable[[str], float], *, asks_broker: bool = True) -> None:
         """Store the waits. ``recorded_until`` returns the time until which the history has a queue's events.
 
         The servers' errors propagate.
         """
-        queues, earlier = self._broker.queues(), backlog.read(self._store)
-        self._count_stalled(queues)
-        self._readings.append((time.monotonic(), queues))
+        if asks_broker:
+            reading = self._broker.queues()
+            self._count_stalled(reading)
+            self._readings.append((time.monotonic(), reading))
+            self._ages.clear()
+        queues, earlier = self._readings[-1][1], backlog.read(self._store)
         waits: dict[str, Any] = {}
         for name in self._names:
             wait = self._wait(queues, name, recorded_until(name))
             was_late = earlier.of(name).is_late
             is_late = was_late if wait.seconds is None else wait.seconds > (_CAUGHT_UP if was_late else _LATE)
             waits[name] = asdict(replace(wait, is_late=is_late))
-        self._store.set(WAITS, json.dumps(waits), ex=_KEPT)
+        if asks_broker or any(wait != asdict(earlier.of(name)) for name, wait in waits.items()):
+            self._store.set(WAITS, json.dumps(waits), ex=_KEPT)
 
     def _count_stalled(self, queues: Mapping[str, Queue]) -> None:
         # The exporter's finding ends when a queue moves again, although its other messages are still late.
@@ -100,6 +111,7 @@ class WaitMeter:
         if not queue or not queue.counted:
             return Wait()
         if not queue.messages and health.delayed_tasks(queues) == 0:
+            self._known.pop(name, None)
             return Wait(0)
         wait, known = Wait(), 0
         if until > time.time() - _MAX_LAG:
@@ -110,8 +122,13 @@ class WaitMeter:
                 logger.debug("cannot read the waiting tasks: %s", error)
             else:
                 wait = _of_task(oldest[0], queue, until) if oldest else Wait(0)
+                # The broker's count is older than the history, so it includes tasks that have since started.
+                self._known[name].append(known)
+                known = max(self._known[name])
         if known < queue.ready:
-            age = statistics.ready_age(self._broker.query, self._broker.vhost, queue)
+            if name not in self._ages:
+                self._ages[name] = statistics.ready_age(self._broker.query, self._broker.vhost, queue)
+            age = self._ages[name]
             if not wait.seconds or (age or 0) > wait.seconds + statistics.STEP:
                 return Wait(age)
         return wait

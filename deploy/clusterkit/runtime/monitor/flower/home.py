@@ -70,7 +70,7 @@ class HomePage(Page):
         counts: dict[str, int | None] = {}
         queues = []
         with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
-            overview = self.site.cached(self.site.queues)
+            overview = self.site.current_queues()
             queues, counts["delayed"] = overview["queues"], overview["delayed"]
             if all(queue["ready"] is not None for queue in queues):
                 counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}

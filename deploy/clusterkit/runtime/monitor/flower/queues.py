@@ -16,6 +16,6 @@ class QueuesPage(PauseForm):
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return `queue_overview.read`, and the queues' `trends`."""
-        overview = await asyncio.to_thread(self.site.cached, self.site.queues)
+        overview = await asyncio.to_thread(self.site.current_queues)
         read = trends.Trends(tuple(self.site.file.queues))
         return overview | {"trends": await asyncio.to_thread(self.site.cached, read, trends.FRESH)}

@@ -30,6 +30,7 @@ from clusterkit.runtime.monitor.flower.api import HISTORY
 from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
+from clusterkit.runtime.monitor.queues import backlog
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
 from clusterkit.runtime.monitor.wait_meter import WaitMeter
 
@@ -46,6 +47,8 @@ logger = logging.getLogger(__name__)
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
+#: The same for the queues' waits, which are measured each second.
+_FRESH_WAITS: Final = 0.5
 #: Seconds between diagnoses while no page is open.
 WATCH_INTERVAL: Final = 10
 #: The number of recent releases whose commits the pages show.
@@ -176,6 +179,18 @@ class Site:
     def queues(self) -> dict[str, Any]:
         """Return `queue_overview.read` of the cluster's queues."""
         return queue_overview.read(self._get, self.store, self.file.queues, self.file.vhost)
+
+    def current_queues(self) -> dict[str, Any]:
+        """Return the cached `queues`, with the latest waits. A wait can drop by minutes at once."""
+        overview, waits = self.cached(self.queues), self.cached(self._waits, _FRESH_WAITS)
+        if any(row["is_late"] != waits.of(row["name"]).is_late for row in overview["queues"]):
+            self.forget(self.queues)  # for the reasons and problems
+            overview = self.cached(self.queues)
+        rows = [row | {"wait": waits.of(row["name"]).seconds} for row in overview["queues"]]
+        return overview | {"queues": rows}
+
+    def _waits(self) -> backlog.Waits:
+        return backlog.read(self.store)
 
     def _get(self, path: str) -> Any:
         if not isinstance(items := self.broker.query(path), list):

@@ -99,14 +99,15 @@ class Cluster:
 
     def after(self, seconds: int) -> Wait:
         """Advance the clock, with the measurements and reviews of a monitor. Return the last measurement."""
+        asked = False
         for self.now in range(self.now + 1, self.now + seconds + 1):  # noqa: B020
             if not self.now % 5:
                 self._samples.append((self.ready, self.delivered, self.published))
                 for name, room in self._meter.room().items():
                     with self.writer.database as database:
                         waiting.forget(database, name, room, time.time() - waiting.COUNTED)
-            if not self.now % 3:
-                self._meter.measure(lambda _: time.time() - self.lag)
+            self._meter.measure(lambda _: time.time() - self.lag, asks_broker=self.now % 3 == 1 or not asked)
+            asked = True
         self._meter.measure(lambda _: time.time() - self.lag)
         return backlog.read(self).of("io")
 
@@ -133,6 +134,13 @@ def test_a_task_waits_while_it_is_ready_prefetched_or_deferred_until_it_starts(c
     cluster.receive("a")
     cluster.record(event("started", "a"))
     assert cluster.after(1) == Wait(0)
+
+
+def test_the_wait_ends_with_the_start_although_the_brokers_count_is_older(cluster: Cluster) -> None:
+    cluster.send("a")
+    assert cluster.after(50).seconds == 50
+    cluster.record(event("received", "a", name="resize", queue="io"), event("started", "a"))
+    assert cluster.after(5) == Wait(0)
 
 
 def test_a_retry_waits_from_its_due_time(cluster: Cluster) -> None:
