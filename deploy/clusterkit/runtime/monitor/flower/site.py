@@ -31,6 +31,7 @@ from clusterkit.runtime.monitor.history import summary
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.history.review import DELAYED
 from clusterkit.runtime.monitor.queues import backlog
+from clusterkit.runtime.monitor.queues.backlog import Waits
 from clusterkit.runtime.monitor.rabbitmq_api import ERRORS
 from clusterkit.runtime.monitor.wait_meter import WaitMeter
 
@@ -189,7 +190,7 @@ class Site:
         rows = [row | {"wait": waits.of(row["name"]).seconds} for row in overview["queues"]]
         return overview | {"queues": rows}
 
-    def _waits(self) -> backlog.Waits:
+    def _waits(self) -> Waits:
         return backlog.read(self.store)
 
     def _get(self, path: str) -> Any:
