@@ -37,8 +37,8 @@ _PRELOADED: Final = {
     "celery": ("clusterkit.runtime.configuration", "clusterkit.runtime.worker.consumer"),
     "check": ("clusterkit.runtime.configuration", "clusterkit.runtime.release.manifest"),
 }
-#: Seconds for which a new scheduler leaves the cores to the workers that start with it.
-_SCHEDULER_DELAY: Final = 1.0
+#: Seconds for which this process leaves the cores to a service that starts with it.
+DELAY_VARIABLE: Final = "CLUSTERKIT_DEV_DELAY"
 
 
 def check(name: str, source: str) -> None:
@@ -81,8 +81,7 @@ def main() -> None:
     # If `clusterkit dev` is killed, the kernel sends SIGTERM: a warm shutdown.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
     kind, *arguments = sys.argv[1:]
-    if "beat" in arguments:
-        time.sleep(_SCHEDULER_DELAY)
+    time.sleep(float(os.environ.pop(DELAY_VARIABLE, 0)))
     gc.disable()  # imports make little garbage, and collections would add a sixth to their time
     if kind == "celery":
         importlib.import_module("celery").maybe_patch_concurrency(arguments)

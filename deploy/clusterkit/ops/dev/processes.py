@@ -16,9 +16,10 @@ class Process:
     """A subprocess that preloads Celery, and imports the app only when `start` is called.
 
     Output is appended to the service's log file. If ``stdout`` is given, standard output goes to ``stdout``.
+    The process waits for ``delay`` seconds before it imports anything.
     """
 
-    def __init__(self, service: Service, stdout: IO[bytes] | None = None) -> None:
+    def __init__(self, service: Service, stdout: IO[bytes] | None = None, delay: float = 0) -> None:
         self.service = service
         self.name = service.name
         #: Unix time of `start`.
@@ -27,7 +28,7 @@ class Process:
         with service.log.open("ab") as log:
             self._child = subprocess.Popen(
                 [service.python, "-P", "-u", launcher.__file__, *service.arguments],
-                env=service.environment,
+                env={**service.environment, launcher.DELAY_VARIABLE: str(delay)},
                 cwd=service.directory,
                 stdin=subprocess.PIPE,
                 stdout=stdout or log,

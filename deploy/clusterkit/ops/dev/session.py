@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import os
 import signal
 import string
 import tempfile
@@ -47,6 +48,8 @@ lazy from clusterkit.runtime.contract.manifest import Manifest
 
 #: Seconds from a restart until standby processes are launched. Earlier, they would compete for the CPU.
 _STANDBY_DELAY: Final = 3.0
+#: Seconds by which the services that have no core of their own start after those that have.
+_HEAD_START: Final = 0.5
 #: Seconds between two polls during shutdown.
 _POLL_INTERVAL: Final = 0.1
 #: Maximum number of changed files listed in a message.
@@ -137,6 +140,7 @@ class _Session:
         self._deployed_tasks = releases.tasks_of_clients(cluster)
         #: The cluster and the tasks that this session has last written to the clients' files.
         self._announced: tuple[Cluster, dict[str, str | None]] | None = None
+        self._is_noted = True
         #: The programs of supervisord when the session started.
         self._programs: list[str] = []
         #: The deployed programs that this session has stopped.
@@ -166,6 +170,14 @@ class _Session:
             replace(service, environment={**service.environment, TERMINAL_VARIABLE: self._terminal.address})
             for service in services.of(app, self._source, self._prefix, added)
         )
+        # The default queue's nodes first, on the cores that the import check leaves.
+        usual = {
+            f"worker-{node.name}" for node in cluster.worker_nodes if cluster.default_queue in node.queues
+        }
+        workers = sorted(
+            (each for each in self._services if each.is_worker), key=lambda x: x.name not in usual
+        )
+        self._first = workers[: max((os.process_cpu_count() or 1) - 1, 1)]
         for service in (self._check_service, *self._services):
             self._tails.setdefault(service.name, Tail(service.log))
         while self._standby:
@@ -189,7 +201,7 @@ class _Session:
             next(watcher)
             try:
                 self._restart()
-                self._launch_standby(service for service in self._services if service.is_worker)
+                self._launch_standby(self._first)
                 # The rest overlaps with the app's import.
                 self._log(f"watching {', '.join(map(str, folders))}, with the packages in {self._prefix}")
                 supervisor = Supervisor(self._cluster)
@@ -253,6 +265,7 @@ class _Session:
         if not self._check:
             if time.monotonic() > self._standby_at:
                 self._launch_standby([self._check_service, *self._services])
+                self._note_tasks()
             return
         status = self._check.poll()
         if status is None:
@@ -325,11 +338,16 @@ class _Session:
         if not self._is_deployed:
             snapshot.save_app_settings(self._cluster)
         self._keys.write_cluster_files(self._cluster, tasks)
-        session.note_tasks(self._cluster)
-        self._announced = self._cluster, tasks
+        self._announced, self._is_noted = (self._cluster, tasks), False
 
-    def _launch(self, service: Service) -> Process:
-        return Process(service, self._manifest if service is self._check_service else None)
+    def _note_tasks(self) -> None:
+        """Tell the pages the announced tasks. Its import of redis-py would slow a start down."""
+        if not self._is_noted:
+            session.note_tasks(self._cluster)
+            self._is_noted = True
+
+    def _launch(self, service: Service, delay: float = 0) -> Process:
+        return Process(service, self._manifest if service is self._check_service else None, delay)
 
     def _launch_standby(self, wanted: Iterable[Service]) -> None:
         for service in wanted:
@@ -338,7 +356,9 @@ class _Session:
 
     def _take(self, service: Service) -> Process:
         process = self._standby.pop(service.name, None)
-        return process if process and process.poll() is None else self._launch(service)
+        if process and process.poll() is None:
+            return process
+        return self._launch(service, 0 if service in (self._check_service, *self._first) else _HEAD_START)
 
     def _poll(self) -> None:
         exited = {process: status for process in self._running if (status := process.poll()) is not None}
@@ -375,6 +395,7 @@ class _Session:
         self._log("stopping; running tasks finish first. Press Ctrl-C again to kill them: they are requeued")
         if self._is_deployed and self._announced:
             self._announce(self._deployed_tasks)
+        self._note_tasks()
         pending = self._replaced
         while pending or self._running:
             if signal.SIGINT in self._signals[1:]:

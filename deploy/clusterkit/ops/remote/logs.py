@@ -14,14 +14,14 @@ lazy from collections.abc import Callable, Iterator, Mapping, Sequence
 from rich.text import Text
 lazy from rich.console import Console
 
-from clusterkit.ops.remote import session
-from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.runtime.contract.attempts import State, word
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from clusterkit.runtime.monitor.queues.dead_message import readable
 from clusterkit.runtime.util.suggest import did_you_mean
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.remote import session
+lazy from clusterkit.ops.remote.outcomes import Outcome, Task
 lazy from clusterkit.runtime.contract.task_listing import ShownAttempt
 
 #: Takes the service, the number of lines, the cursors by host and service, and a task's ID.

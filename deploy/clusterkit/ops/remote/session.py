@@ -16,7 +16,6 @@ lazy from redis import Redis
 lazy from redis.exceptions import RedisError
 
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.management import Access, Broker
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
@@ -25,7 +24,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_KEPT, AUDIT_PREFIX, COMMITS, TASKS
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 lazy from clusterkit.ops.inventory.model import Cluster
-lazy from clusterkit.ops.remote import pages
+lazy from clusterkit.ops.remote import pages, playbook
 lazy from clusterkit.ops.remote.outcomes import Outcome
 lazy from clusterkit.ops.state.credentials.secrets import Role
 lazy from clusterkit.runtime import client

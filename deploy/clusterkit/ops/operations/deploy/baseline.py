@@ -15,22 +15,22 @@ from typing import Any, Final, Self
 lazy from collections.abc import Iterable, Mapping
 lazy from pathlib import Path
 
-from clusterkit.ops.build import release
 from clusterkit.ops.common import durable, resources
 from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
-from clusterkit.ops.health import services
-from clusterkit.ops.health.models import RETIRING, Drift, Hosts
-from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.outcomes import Outcome, Task
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.ops.state.sharing import shared, snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
+lazy from clusterkit.ops.build import release
 lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.health import services
+lazy from clusterkit.ops.health.models import RETIRING, Drift, Hosts
 lazy from clusterkit.ops.inventory.model import Cluster
+lazy from clusterkit.ops.operations.release.rollout import APP_ROLES
+lazy from clusterkit.ops.remote.outcomes import Outcome, Task
 lazy from clusterkit.ops.remote.playbook import Plays
 lazy from clusterkit.ops.state.credentials.secrets import Secrets
 

@@ -18,7 +18,6 @@ lazy from redis.exceptions import RedisError
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.model.existing import GUIDE, Existing
 from clusterkit.ops.operations.deploy.existing_vhost import MARKER, VirtualHost
 from clusterkit.ops.remote import reachability, session
@@ -28,6 +27,7 @@ from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.store_keys import OWN_PREFIXES, OWNER, RESULT_PREFIXES
 from clusterkit.runtime.errors import ClusterUnreachableError
 lazy from clusterkit.ops.common.progress import Progress
+lazy from clusterkit.ops.health import checks
 lazy from clusterkit.ops.health.preflight import store
 lazy from clusterkit.ops.inventory.model import Cluster
 lazy from clusterkit.ops.state.credentials.secrets import Secrets
