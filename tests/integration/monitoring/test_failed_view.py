@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
+import psutil
 import pytest
 from celery import Celery
 from playwright.sync_api import Page
@@ -266,14 +267,18 @@ def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
 def test_loses_no_failure_if_flower_exits_during_a_retry(
     page: Page, cluster: LiveCluster, failing: Failing, stop: int
 ) -> None:
-    number = 5_000
+    number = 10_000  # enough to outlast the page's wait for the outcome
     failing.send(range(number))
     show(page, f"search={failing.mark}", number)
-    browser.follow(page.get_by_role("button", name="Retry all"))
-    page.locator(".kit-confirm button").click(no_wait_after=True)
-    eventually(lambda: failing.runs().total() > number, what="the retry has begun", every=0.02)
-    os.kill(cluster.pid_of("flower"), stop)
+    page.get_by_role("button", name="Retry all").click()
+    browser.confirm(page, "Retry")
+    page.get_by_text(re.compile(r"In progress\. Retried [1-9]")).wait_for()
+    os.kill(stopped := cluster.pid_of("flower"), stop)
     page.goto("about:blank")
+    eventually(lambda: not psutil.pid_exists(stopped), what="Flower has exited")
+    eventually(lambda: cluster.is_ready("flower"), what="Flower is back", cluster=cluster)
+    page.goto("/tasks")
+    page.get_by_text("Interrupted.").wait_for()
     eventually(lambda: cluster.waiting(FAILED) >= number, what="the retried tasks have failed again")
     eventually(lambda: len({letter.id for letter in failing.kept()}) == number, what="every task is listed")
     retried = sum(runs > 1 for runs in failing.runs().values())
@@ -281,9 +286,6 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(
     twice = len(failing.kept()) - number
     assert stop == signal.SIGKILL or not twice
     MEASUREMENTS.append(f"Flower got signal {stop} after {retried} of {number} retries; {twice} listed twice")
-    eventually(lambda: cluster.is_ready("flower"), what="Flower is back", cluster=cluster)
-    page.goto("/tasks")
-    page.get_by_text("Interrupted.").wait_for()
     newest = page.request.get("/audit?format=json").json()["actions"][0]
     assert newest["outcome"] == "interrupted"
     assert stop == signal.SIGKILL or f"Retried {retried:,} of {number:,}" in newest["message"]

@@ -135,7 +135,9 @@ class Journal:
         self._has_news.set()
 
     def _save(self) -> None:
-        running = [entry.to_line() for entry in self._entries.values() if not entry.outcome]
+        # The next process also tells the author of an action that this one has interrupted when it stopped.
+        kept = (Outcome.INTERRUPTED, None) if not threading.main_thread().is_alive() else (None,)
+        running = [entry.to_line() for entry in self._entries.values() if entry.outcome in kept]
         draft = self._path.with_suffix(".new")
         try:
             with draft.open("w", encoding="utf-8") as file:
