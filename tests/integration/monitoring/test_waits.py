@@ -52,7 +52,7 @@ LIVE = {
 }
 pytestmark = pytest.mark.live_services("flower", "metrics")
 #: Seconds for which the page may show what the ledger had earlier, and by which the two may differ then.
-LATENCY, TOLERANCE = 12, 3
+LATENCY, TOLERANCE = 10, 3
 
 
 class Run:
@@ -190,7 +190,9 @@ def test_the_wait_follows_the_ledger(run: Run) -> None:
         known = [(at, row["wait"]) for at, row in rows if row["wait"] is not None]
         for at, wait in known:
             recent = [truth(at - back / 2) for back in range(2 * LATENCY + 1)]
-            if abs(wait - recent[0]) > 15 and not min(recent) - TOLERANCE <= wait <= max(recent) + TOLERANCE:
+            # A purged task goes on ageing until the broker's statistics show that it is gone.
+            aged = max(earlier and earlier + back / 2 for back, earlier in enumerate(recent))
+            if abs(wait - recent[0]) > 15 and not min(recent) - TOLERANCE <= wait <= aged + TOLERANCE:
                 faults.append(f"{queue} at {at - run.began:.0f} s: {wait} instead of {recent[0]:.0f}")
         late = [at for at, row in rows if row["is_late"]]
         named = truth(late[0]) if late else 0
