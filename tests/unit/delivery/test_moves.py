@@ -451,6 +451,22 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
     assert [duplicate.headers["id"] for duplicate in copies] == [worker.id, *"aabcc"]
 
 
+def test_a_confirm_that_overtakes_a_refusal_removes_only_its_own_message() -> None:
+    connection, removed = mock.MagicMock(), []
+    publisher = messages.Publisher(connection, mock.Mock(queues=()))
+    answers = iter([(2, True), (1, False)])
+
+    def answer(**_: Any) -> None:
+        tag, is_accepted = next(answers)
+        publisher._note(tag, False, is_accepted=is_accepted)
+
+    connection.drain_events = answer
+    moves = [(messages.Message(b"", {}, {}), functools.partial(removed.append, tag)) for tag in (1, 2)]
+    with mock.patch("amqp.Channel.basic_publish"), pytest.raises(PublishTimeoutError, match="is full"):
+        publisher.move_all(moves, QUEUE)
+    assert removed == [2]
+
+
 def test_a_job_leaves_the_failure_of_a_later_retry_alone(commands: Commands) -> None:
     for sent in (1.0, 2.0):
         commands.put(DEAD_LETTERS, id="twice", **{SENT: sent})
