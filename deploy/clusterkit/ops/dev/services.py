@@ -73,10 +73,11 @@ def of(app: App, source: Source, prefix: Path, additions: Sequence[Path]) -> lis
     files = [file, *(file for each in sets for file in each["files"])]
     moved = {file["path"]: _write(cluster, file) for file in files}
 
+    base = _base_variables(cluster, source)
+
     def service(shape: shapes.Service) -> Service:
         name = shape["name"]
-        variables = _base_variables(cluster, source)
-        variables |= {key: moved.get(value, value) for key, value in shape["environment"].items()}
+        variables = base | {key: moved.get(value, value) for key, value in shape["environment"].items()}
         variables |= environment.with_files(app.environment.of(name))
         variables["PYTHONPATH"] = os.pathsep.join(map(str, (*_import_roots(source), *additions)))
         return Service(

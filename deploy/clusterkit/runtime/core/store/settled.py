@@ -107,7 +107,7 @@ def results(store: redis.Redis, task_ids: Iterable[str]) -> list[bytes | None]:
     """Return the `result` of each task, in one round trip."""
     with store.pipeline(transaction=False) as pipe:
         for task_id in task_ids:
-            pipe.get(_key(task_id))
+            result(pipe, task_id)
         return pipe.execute()
 
 

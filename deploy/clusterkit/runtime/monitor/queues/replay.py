@@ -57,7 +57,7 @@ REVOKED: Final = "the task is revoked, so a worker would discard it; send it aga
 MERGED: Final = "removed without a retry: another failure of a task that was just retried"
 
 Report = Callable[[str], None]
-#: Is told a task's id, and what an action has done to that task.
+#: A callback that receives a task's id, and the outcome of an action on that task.
 OnTask = Callable[[str, Outcome], None]
 
 
@@ -239,7 +239,7 @@ class Results:
     ) -> None:
         """Republish, remove or skip each of ``letters``, and count it in ``done``.
 
-        ``on_letter`` is told each outcome. A message that is REFUSED stays in its queue.
+        ``on_letter`` is called with each message and its outcome. A skipped message stays in its queue.
         """
         for batch in batches(letters, lambda dead: len(dead.message.body), _BATCH):
             self._replay(batch, destination, publisher, _Outcomes(reader, done, on_letter))
