@@ -64,11 +64,10 @@ class Server:
                 [resultstore.DEFAULT_USER, *(f"user {name} on >{PASSWORD} {users[name]}" for name in users)]
             ),
         }
-        if self.master:
-            options = {"address": self.address, "addresses": ADDRESSES[:2], "port": self.port, "tls": False}
-            options |= {"sentinel_port": free_ports(1)[0], "master_name": "results", "master_wait": 0}
-            texts["watchdog.json"] = json.dumps(options | {"password": PASSWORD})
-            texts |= {name: shapes.static_file("valkey", name) for name in valkey.WATCHDOG_FILES}
+        options = {"address": self.address, "addresses": ADDRESSES[:2], "port": self.port, "tls": False}
+        options |= {"sentinel_port": free_ports(1)[0] if self.master else 0, "master_name": "results"}
+        texts["watchdog.json"] = json.dumps(options | {"master_wait": 0, "password": PASSWORD})
+        texts |= {name: shapes.static_file("valkey", name) for name in valkey.WATCHDOG_FILES}
         if self.master not in {None, self.address}:
             texts["valkey.conf"] = f"replicaof {self.master} {self.port}\n"
         self.directory.mkdir(exist_ok=True)
@@ -98,6 +97,13 @@ class Server:
             finally:
                 process.kill()
 
+    def refusal(self) -> str:
+        """Return the log of a start that fails."""
+        with (self.directory / "log").open("w") as log:  # the watchdog would keep a pipe open
+            done = subprocess.run(self.command, stdout=log, stderr=log, timeout=60, check=False)
+        assert done.returncode == 1
+        return (self.directory / "log").read_text()
+
 
 @pytest.fixture
 def server(tmp_path: Path) -> Server:
@@ -107,6 +113,7 @@ def server(tmp_path: Path) -> Server:
         assert client.config_get("appendfsync") == {"appendfsync": "always"}
         for number in range(100):
             client.pipeline().set(number, b"value\r\n\0\0").expire(number, 3_600).execute()
+    (tmp_path / "appendonlydir/checksums").unlink(missing_ok=True)  # so that no damage is marked
     return server
 
 
@@ -165,19 +172,17 @@ def test_a_file_with_damage_in_its_middle_is_left_as_it_is_and_named(
     if file.suffix == ".rdb":  # only its checksum, which the server refuses in an orderly way
         damaged = intact[:-8] + b"12345678"
     file.write_bytes(damaged)
-    done = subprocess.run(
-        server.command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 1
+    log = server.refusal()
     assert file.read_bytes() == damaged
     assert not list(server.directory.glob("trimmed-*"))
-    (problem,) = problems_with(served + done.stdout)
+    (problem,) = problems_with(served + log)
     assert named in problem
-    assert problems_with(done.stdout + served) == [], "it has been repaired since"
+    assert problems_with(log + served) == [], "it has been repaired since"
 
 
-def test_a_store_with_replicas_refuses_a_corrupted_value_but_not_a_trimmed_end(tmp_path: Path) -> None:
-    server, checksums = Server(tmp_path, master=ADDRESSES[0]), tmp_path / "appendonlydir/checksums"
+@pytest.mark.parametrize("master", [None, ADDRESSES[0]], ids=["single", "replicated"])
+def test_a_store_refuses_a_corrupted_value_but_not_a_trimmed_end(tmp_path: Path, master: str | None) -> None:
+    server, checksums = Server(tmp_path, master=master), tmp_path / "appendonlydir/checksums"
 
     def is_covered() -> bool:
         files = json.loads(zlib.decompress(checksums.read_bytes())) if checksums.exists() else {}
@@ -196,20 +201,23 @@ def test_a_store_with_replicas_refuses_a_corrupted_value_but_not_a_trimmed_end(t
     intact = server.file.read_bytes()
     server.file.write_bytes(intact.replace(b"value 3", b"value 8"))
     for _ in range(2):  # also once the checksums are gone
-        with (tmp_path / "log").open("w") as log:  # the watchdog would keep a pipe open
-            assert subprocess.run(server.command, stdout=log, stderr=log, timeout=60, check=False).returncode
-        assert problems_with((tmp_path / "log").read_text())
+        assert problems_with(server.refusal())
     damage = server.file.read_bytes().index(b"?")
     assert intact.index(b"value 0") < damage < intact.index(b"value 3")
     os.truncate(server.file, damage)  # as `repair` does
     with server.running() as client:
         assert client.keys() == [b"0"]
+    write(5, 6)
+    server.file.write_bytes(server.file.read_bytes().replace(b"\r\nvalue 6", b"\0\0value 6"))
+    assert problems_with(server.refusal())
+    os.truncate(server.file, server.file.read_bytes().index(b"?"))
+    with server.running() as client:
+        assert sorted(client.keys()) == [b"0", b"5"], "a malformed command costs no earlier one"
 
 
 def test_does_not_start_empty_without_its_manifest(server: Server) -> None:
     (server.directory / "appendonlydir/appendonly.aof.manifest").unlink()
-    done = subprocess.run(server.command, capture_output=True, text=True, timeout=60, check=False)
-    (problem,) = problems_with(done.stderr)
+    (problem,) = problems_with(server.refusal())
     assert "appendonly.aof.manifest is missing" in problem
 
 

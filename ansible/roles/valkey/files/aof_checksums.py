@@ -1,10 +1,10 @@
 """Keep checksums of the append-only file, which has none, so that a start cannot load a corrupted value.
 
-A restarted master would otherwise copy such a value to its replicas. The watchdog reads what the server has
-appended, while that is still in the page cache. Before a start, the files are compared with the checksums.
+The watchdog reads what the server has appended, while that is still in the page cache. Before a start, the
+files are compared with the checksums.
 
 A mismatch is turned into damage that the server detects, by overwriting the first byte of a command. The
-server then refuses the file, Sentinel promotes a replica, and `clusterkit repair` treats it as any damage.
+server then refuses the file, Sentinel promotes any replica, and `clusterkit repair` treats it as any damage.
 """
 
 import contextlib
@@ -63,7 +63,7 @@ def verify() -> list[str]:
                 data = file.read(length := min(_BLOCK, size - start))
                 if len(data) == length and zlib.crc32(data) != expected:  # a trimmed end is no damage
                     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as whole:
-                        position = trim_aof.command_at(whole, start)
+                        position = trim_aof.first_suspect(whole, start, start + length)
                     os.pwrite(file.fileno(), b"?", position)
                     os.fsync(file.fileno())
                     lines.append(f"{name} fails its checksum after byte {position}, which is now a `?`")

@@ -107,13 +107,20 @@ def trim(path: Path) -> str:
     return f"{path} ended in unwritten space, as after a power cut: moved {size - complete} bytes to {copy}"
 
 
-def command_at(data: mmap.mmap, offset: int) -> int:
-    """Return the start of the command that has the byte at ``offset``, or of an earlier damaged one."""
-    start = 0
-    with contextlib.suppress(EOFError, ValueError):
-        while True:
-            start = _command(data, start, offset)[1]
-    return start
+def first_suspect(data: mmap.mmap, start: int, end: int) -> int:
+    """Return the position of the first command that damage between ``start`` and ``end`` may have changed.
+
+    A malformed command shows where the damage is. Otherwise it can be in any value of that range.
+    """
+    first = position = 0
+    with contextlib.suppress(EOFError):
+        while position < end:
+            first = position if position <= start else first
+            try:
+                position = _command(data, position, len(data))[1]
+            except ValueError:
+                return position
+    return first
 
 
 def incremental_files() -> list[Path]:

@@ -4,7 +4,7 @@ A restart loses the replication offset, so Sentinel could promote a server that 
 server therefore starts with `replica-priority 0`. The watchdog raises that once the server replicates and has
 that data on disk, or once the master is lost and `store_election` proves that no confirmed write is missing.
 The priority returns to 0 if the replica falls behind. Other threads run the `fence`, which cannot wait,
-and `aof_checksums`, which may wait for the disk.
+and `aof_checksums`, which may wait for the disk. A store without replicas needs only the checksums.
 
 start.sh runs this script in the server's directory: once before the server starts, and then with the
 server's process ID, until that process ends.
@@ -50,7 +50,7 @@ _SETTINGS = Path("valkey.conf")
 
 @dataclass(frozen=True)
 class Options:
-    """The content of watchdog.json. ``master_wait`` is in seconds."""
+    """The content of watchdog.json. ``master_wait`` is in seconds; ``sentinel_port`` is 0 if unused."""
 
     address: str
     addresses: list[str]
@@ -118,11 +118,12 @@ class Watchdog:
         self._counted: dict[tuple[str, str], int | None] = {}
         self._logged = ""
 
-    def read_options(self) -> None:
+    def read_options(self) -> Options:
         """Read watchdog.json, which a deployment changes without a restart."""
         options = Options(**json.loads(Path("watchdog.json").read_text()))
         if options != self._options:
             self._options, self._connections = options, {}
+        return options
 
     def step_down(self) -> bool:
         """Make a master that the Sentinels have replaced start as a replica. Return whether that was needed.
@@ -310,18 +311,20 @@ def _repeat(watchdog: Watchdog, step: Callable[[], None], interval: float, serve
 def main() -> None:
     """Prepare the server's start or, with its process ID as the argument, watch it."""
     watchdog = Watchdog()
+    is_replicated = bool(watchdog.read_options().sentinel_port)
     if not sys.argv[1:]:
         for line in aof_checksums.verify():
             watchdog.log(line)
-        watchdog.read_options()
-        watchdog.step_down()
+        if is_replicated:
+            watchdog.step_down()
         return
     server = int(sys.argv[1])
-    fencer = Watchdog(sentinel_timeout=_FENCE_INTERVAL)
-    threading.Thread(target=_repeat, args=(fencer, fencer.step_fence, _FENCE_INTERVAL, server)).start()
     reader = Watchdog()
     threading.Thread(target=_repeat, args=(reader, reader.step_checksums, _INTERVAL, server)).start()
-    _repeat(watchdog, lambda: watchdog.step(server), _INTERVAL, server)
+    if is_replicated:
+        fencer = Watchdog(sentinel_timeout=_FENCE_INTERVAL)
+        threading.Thread(target=_repeat, args=(fencer, fencer.step_fence, _FENCE_INTERVAL, server)).start()
+        _repeat(watchdog, lambda: watchdog.step(server), _INTERVAL, server)
 
 
 if __name__ == "__main__":

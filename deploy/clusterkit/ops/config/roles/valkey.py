@@ -115,9 +115,8 @@ def _service_set(
     texts = {"settings.conf": settings, "memory.conf": f"maxmemory {size}mb\n", "start.sh": start}
     texts["trim_aof.py"] = shapes.static_file("valkey", "trim_aof.py")
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
-    watchdog = {name: shapes.static_file("valkey", name) for name in WATCHDOG_FILES if cluster.sentinel}
-    if watchdog:
-        texts |= {**watchdog, "watchdog.json": _watchdog_options(cluster, secrets, address, tls=bool(tls))}
+    watchdog = {name: shapes.static_file("valkey", name) for name in WATCHDOG_FILES}
+    texts |= {**watchdog, "watchdog.json": _watchdog_options(cluster, secrets, address, tls=bool(tls))}
     directories: list[Directory] = [
         {"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"},
         {"path": directory},
@@ -171,7 +170,7 @@ def _watchdog_options(cluster: Cluster, secrets: Secrets, address: str, *, tls: 
         "address": address,
         "addresses": [shapes.listen_address(cluster, host) for host in cluster.group("results")],
         "port": cluster.ports.results,
-        "sentinel_port": cluster.ports.sentinel,
+        "sentinel_port": cluster.ports.sentinel if cluster.sentinel else 0,
         "master_name": _MASTER_NAME,
         "password": secrets.results["replication"],
         "tls": tls,
