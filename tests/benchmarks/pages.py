@@ -87,6 +87,11 @@ def _queue(cluster: LocalCluster, web: httpx.Client, count: int) -> None:
         submit_many("increment", range(count - 1), app=app, queue=systems.IDLE)
         last = app.send_task("increment", [0], queue=systems.IDLE)
     eventually(lambda: has(f"/task/{last.id}"), what="the history has the waiting tasks", every=1)
+    eventually(  # the pages measure a long wait again, so both sizes need one
+        lambda: any(row["is_late"] for row in web.get("/queues?format=json").json()["queues"]),
+        what="the queue is late",
+        every=1,
+    )
 
 
 def _seconds(web: httpx.Client, page: str) -> float:

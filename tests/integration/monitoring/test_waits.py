@@ -51,7 +51,9 @@ LIVE = {
     "worker_nodes": [{"name": "all", "pool": "prefork", "queues": QUEUES, "concurrency": 2}],
 }
 pytestmark = pytest.mark.live_services("flower", "metrics")
-#: Seconds for which the page may show what the ledger had earlier, and by which the two may differ then.
+#: Only RabbitMQ's statistics show a purge, or a task without events.
+BY_STATISTICS = ("io", "cpu")
+#: Seconds for which those may show what the ledger had earlier, and by which the two may differ then.
 LATENCY, TOLERANCE = 10, 3
 
 
@@ -64,6 +66,8 @@ class Run:
         #: Queue -> task id -> when the task was due.
         self.due: dict[str, dict[str, float]] = {name: {} for name in QUEUES}
         self.samples: list[tuple[float, dict[str, Any]]] = []
+        #: The time of a sample -> when it was requested.
+        self.asked: dict[float, float] = {}
         self._plan: list[tuple[float, Callable[[], object]]] = []
         self._purged: dict[str, float] = {}
 
@@ -116,8 +120,10 @@ class Run:
         while True:
             while self._plan and self.began + self._plan[0][0] <= time.time():
                 self._plan.pop(0)[1]()
+            asked = time.time()
             if rows := self._rows():
                 self.samples.append((time.time(), rows))
+                self.asked[self.samples[-1][0]] = asked
                 if not self._plan and is_over(rows):
                     return
             assert time.time() < deadline, rows
@@ -188,11 +194,17 @@ def test_the_wait_follows_the_ledger(run: Run) -> None:
         truth = run.ledger(queue)
         rows = [(at, rows[queue]) for at, rows in run.samples]
         known = [(at, row["wait"]) for at, row in rows if row["wait"] is not None]
-        for at, wait in known:
+        # The page is right if the ledger had its value at some time between the request and the answer.
+        errors = [
+            min(abs(wait - truth(run.asked[at] + (at - run.asked[at]) * step / 20)) for step in range(21))
+            for at, wait in known
+        ]
+        for (at, wait), error in zip(known, errors, strict=True):
             recent = [truth(at - back / 2) for back in range(2 * LATENCY + 1)]
             # A purged task goes on ageing until the broker's statistics show that it is gone.
             aged = max(earlier and earlier + back / 2 for back, earlier in enumerate(recent))
-            if abs(wait - recent[0]) > 15 and not min(recent) - TOLERANCE <= wait <= aged + TOLERANCE:
+            is_recent = queue in BY_STATISTICS and min(recent) - TOLERANCE <= wait <= aged + TOLERANCE
+            if error > 15 and not is_recent:
                 faults.append(f"{queue} at {at - run.began:.0f} s: {wait} instead of {recent[0]:.0f}")
         late = [at for at, row in rows if row["is_late"]]
         named = truth(late[0]) if late else 0
@@ -206,11 +218,10 @@ def test_the_wait_follows_the_ledger(run: Run) -> None:
         )
         if switches > 2:
             faults.append(f"{queue} flickers")
-        errors = sorted(abs(wait - truth(at)) for at, wait in known)
         MEASUREMENTS.append(
             f"{queue}: longest wait {max(truth(at) for at, _ in rows):.0f} s, named at {named:.0f} s;"
             f" {len(rows)} samples, {len(rows) - len(known)} unknown,"
-            f" median error {errors[len(errors) // 2]:.1f} s,"
+            f" median error {sorted(errors)[len(errors) // 2]:.1f} s, largest {max(errors):.1f} s,"
             f" {sum(error > 15 for error in errors)} off by over 15 s"
         )
     assert not faults, "\n".join([*faults, *MEASUREMENTS])

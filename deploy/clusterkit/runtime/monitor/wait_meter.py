@@ -11,10 +11,11 @@ from __future__ import annotations
 import itertools
 import json
 import logging
+import threading
 import time
 from collections import defaultdict, deque
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime.contract.attempts import State
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
@@ -23,7 +24,7 @@ from clusterkit.runtime.monitor import observe
 from clusterkit.runtime.monitor.history import waiting
 from clusterkit.runtime.monitor.history.queries import HistoryError
 from clusterkit.runtime.monitor.queues import backlog, health, statistics
-from clusterkit.runtime.monitor.queues.backlog import Wait
+from clusterkit.runtime.monitor.queues.backlog import Wait, Waits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -59,10 +60,11 @@ class WaitMeter:
         self._readings: deque[tuple[float, Mapping[str, Queue]]] = deque(maxlen=_READINGS)
         #: Delay queue -> how many it may still have of the messages that the exporter has found overdue.
         self._stalled: dict[str, int] = {}
-        #: Task queue -> how many of its ready messages the history has had in the latest measurements.
-        self._known: dict[str, deque[int]] = defaultdict(lambda: deque(maxlen=_READINGS * _PER_READING))
+        #: Task queue -> how many of its ready messages the history has had, at most, during each reading.
+        self._known: dict[str, deque[int]] = defaultdict(lambda: deque([0], _READINGS + 1))
         #: Task queue -> the `statistics.ready_age` that belongs to the latest reading.
         self._ages: dict[str, float | None] = {}
+        self._lock = threading.Lock()
 
     def run(self, recorded_until: Callable[[str], float]) -> None:
         """Call `measure` in an endless loop."""
@@ -84,17 +86,30 @@ class WaitMeter:
         if asks_broker:
             reading = self._broker.queues()
             self._count_stalled(reading)
-            self._readings.append((time.monotonic(), reading))
-            self._ages.clear()
-        queues, earlier = self._readings[-1][1], backlog.read(self._store)
-        waits: dict[str, Any] = {}
-        for name in self._names:
-            wait = self._wait(queues, name, recorded_until(name))
-            was_late = earlier.of(name).is_late
-            is_late = was_late if wait.seconds is None else wait.seconds > (_CAUGHT_UP if was_late else _LATE)
-            waits[name] = asdict(replace(wait, is_late=is_late))
-        if asks_broker or any(wait != asdict(earlier.of(name)) for name, wait in waits.items()):
-            self._store.set(WAITS, json.dumps(waits), ex=_KEPT)
+            with self._lock:
+                self._readings.append((time.monotonic(), reading))
+                self._ages.clear()
+                for known in self._known.values():
+                    known.append(0)
+        earlier = backlog.read(self._store)
+        waits = self.renewed(earlier, recorded_until)
+        if asks_broker or waits != earlier:
+            self._store.set(WAITS, json.dumps(asdict(waits)["by_queue"]), ex=_KEPT)
+
+    def renewed(self, earlier: Waits, recorded_until: Callable[[str], float]) -> Waits:
+        """Return the waits by the history as it is now. Any thread may call this."""
+        if not self._readings:
+            return earlier
+        waits = {}
+        with self._lock:
+            for name in self._names:
+                wait = self._wait(self._readings[-1][1], name, recorded_until(name))
+                was_late = earlier.of(name).is_late
+                limit = _CAUGHT_UP if was_late else _LATE
+                waits[name] = replace(
+                    wait, is_late=was_late if wait.seconds is None else wait.seconds > limit
+                )
+        return Waits(waits)
 
     def _count_stalled(self, queues: Mapping[str, Queue]) -> None:
         # The exporter's finding ends when a queue moves again, although its other messages are still late.
@@ -123,13 +138,14 @@ class WaitMeter:
             else:
                 wait = _of_task(oldest[0], queue, until) if oldest else Wait(0)
                 # The broker's count is older than the history, so it includes tasks that have since started.
-                self._known[name].append(known)
+                self._known[name][-1] = max(self._known[name][-1], known)
                 known = max(self._known[name])
         if known < queue.ready:
             if name not in self._ages:
                 self._ages[name] = statistics.ready_age(self._broker.query, self._broker.vhost, queue)
             age = self._ages[name]
-            if not wait.seconds or (age or 0) > wait.seconds + statistics.STEP:
+            is_sure = len(self._readings) == _READINGS  # at first, `known` does not reach back to the count
+            if not wait.seconds or (is_sure and (age or 0) > wait.seconds + statistics.STEP):
                 return Wait(age)
         return wait
 

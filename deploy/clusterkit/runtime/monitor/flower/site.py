@@ -50,6 +50,8 @@ _TIMEOUT: Final = 8.0  # seconds
 _FRESH: Final = 5.0
 #: The same for the queues' waits, which are measured each second.
 _FRESH_WAITS: Final = 0.5
+#: Seconds of a wait from which a page measures it again, because it ends at once when its task starts.
+_LONG_WAIT: Final = 10
 #: Seconds between diagnoses while no page is open.
 WATCH_INTERVAL: Final = 10
 #: The number of recent releases whose commits the pages show.
@@ -182,11 +184,14 @@ class Site:
         return queue_overview.read(self._get, self.store, self.file.queues, self.file.vhost)
 
     def current_queues(self) -> dict[str, Any]:
-        """Return the cached `queues`, with the latest waits. A wait can drop by minutes at once."""
+        """Return the cached `queues`, with the latest waits."""
         overview, waits = self.cached(self.queues), self.cached(self._waits, _FRESH_WAITS)
         if any(row["is_late"] != waits.of(row["name"]).is_late for row in overview["queues"]):
             self.forget(self.queues)  # for the reasons and problems
             overview = self.cached(self.queues)
+        is_long = any((wait.seconds or 0) > _LONG_WAIT for wait in waits.by_queue.values())
+        if is_long and self.recorder and self.recorder.catch_up():
+            waits = self._meter.renewed(waits, self.recorder.recorded_until)
         rows = [row | {"wait": waits.of(row["name"]).seconds} for row in overview["queues"]]
         return overview | {"queues": rows}
 

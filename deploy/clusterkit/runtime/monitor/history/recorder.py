@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 _MIB: Final = 2**20
 #: Seconds between polls. The more events of a task share a transaction, the less CPU time they cost.
 _INTERVAL: Final = 1.0
+#: Seconds in which a worker's event reaches the broker (twice its `FLUSH_DELAY`), and then the history.
+_IN_TRANSIT, _PATIENCE = 0.1, 0.5
 #: Seconds to wait after an error.
 _RETRY_DELAY: Final = 3.0
 #: Seconds between the writes of `progress.until`.
@@ -93,6 +95,7 @@ class Recorder(threading.Thread):
         self._created = time.time()
         #: The time until which all events are recorded, or 0 until that is known.
         self._until = 0.0
+        self._is_wanted, self._has_advanced = threading.Event(), threading.Condition()
 
     def problem(self) -> str:
         """Return what is wrong, or ""."""
@@ -108,6 +111,16 @@ class Recorder(threading.Thread):
     def recorded_until(self, queue: str) -> float:
         """Return the Unix time until which the history has the events of ``queue``; 0 if it gets none."""
         return 0 if queue in self._silent_queues else self._until
+
+    def catch_up(self) -> bool:
+        """Wait until the history has the events until now. Return False if the recorder is behind."""
+        wanted = time.time() + _IN_TRANSIT
+        if self._until < wanted - 2 * _INTERVAL:
+            return False
+        time.sleep(_IN_TRANSIT)
+        with self._has_advanced:
+            self._is_wanted.set()
+            return self._has_advanced.wait_for(lambda: self._until >= wanted, _PATIENCE)
 
     def run(self) -> None:
         """Record until `stopping` is set."""
@@ -202,6 +215,7 @@ class Recorder(threading.Thread):
         next_chores = next_review = 0.0
         lacks_causes = True
         while not self.stopping.is_set() and not self._is_lost():
+            self._is_wanted.clear()
             has_more = inbox.poll()
             self._expire_old()
             limit = self._limit()
@@ -214,6 +228,8 @@ class Recorder(threading.Thread):
                 has_more = True
             lacks_causes = lacks_causes and migrations.add_causes(writer.database)
             self._until = session.advance() or self._until
+            with self._has_advanced:
+                self._has_advanced.notify_all()
             self._error = ""
             if time.monotonic() > next_chores:
                 next_chores = time.monotonic() + schema.MINUTE
@@ -227,7 +243,7 @@ class Recorder(threading.Thread):
                 except (RedisError, HistoryError) as error:  # recording must go on
                     logger.warning("cannot review the task history; retrying in %d s: %s", TIMEOUT, error)
                     next_review = time.monotonic() + TIMEOUT
-            self.stopping.wait(_INTERVAL / 100 if has_more else _INTERVAL)
+            self._is_wanted.wait(_INTERVAL / 100 if has_more else _INTERVAL)
 
     def _limit(self) -> int:
         """Return the bytes that the history may use now."""

@@ -219,6 +219,17 @@ def test_the_wait_survives_a_restart_and_covers_what_was_sent_meanwhile(cluster:
     assert cluster.after(0).seconds == 80
 
 
+def test_an_old_count_of_the_broker_does_not_mislead_a_restarted_monitor(cluster: Cluster) -> None:
+    cluster.send("a")
+    cluster.after(50)
+    cluster.send("b")
+    cluster.after(20)
+    cluster.record(event("received", "a", name="resize", queue="io"), event("started", "a"))
+    cluster.writer.database.close()
+    cluster.restart()
+    assert cluster.after(3).seconds == 23
+
+
 def test_a_late_queue_stays_late_until_it_has_caught_up(cluster: Cluster) -> None:
     for name in "abc":
         cluster.send(name)
