@@ -133,6 +133,7 @@ def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(hos
     assert (again["changed"], again["current"], host.uploaded) == (False, True, set())
 
 
+@pytest.mark.long
 def test_another_cluster_reuses_the_bytecode_of_the_same_wheel(host: Host) -> None:
     def install(cluster: str, text: str) -> bytes:
         release = Host(host.releases.with_name(cluster), host.call).install("one", library=text)
@@ -183,6 +184,7 @@ def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(
     assert not list(last.glob("venv/**/flower*"))
 
 
+@pytest.mark.long
 def test_relinks_the_helpers_if_the_archive_was_rebuilt_with_other_wheels(host: Host) -> None:
     host.helpers = {"flower": "old"}
     first = host.install("one")
@@ -191,6 +193,7 @@ def test_relinks_the_helpers_if_the_archive_was_rebuilt_with_other_wheels(host: 
     assert outputs(first / "helpers", "flower") == ["new"]
 
 
+@pytest.mark.long
 def test_a_host_gets_the_helpers_when_it_becomes_a_monitor(host: Host) -> None:
     host.helpers, host.is_monitor = {"library": "same", "flower": "kit"}, False
     first = host.install("one", library="same")

@@ -163,9 +163,9 @@ def test_no_generated_workflow_is_stuck_or_wrong_under_kills(
 @pytest.mark.parametrize(
     ("pool", "variant", "count", "side"),
     [
-        pytest.param("prefork", "none", 200, Kit, marks=pytest.mark.gate),
-        pytest.param("prefork", "all", 60, Kit, marks=pytest.mark.gate),
-        pytest.param("gevent", "prerun", 60, ExportedKit, marks=pytest.mark.gate),
+        pytest.param("prefork", "none", 120, Kit, marks=pytest.mark.gate),
+        pytest.param("prefork", "all", 40, Kit, marks=pytest.mark.gate),
+        pytest.param("gevent", "prerun", 40, ExportedKit, marks=pytest.mark.gate),
         pytest.param("prefork", "none", 1_500, Kit, marks=pytest.mark.long),
         pytest.param("prefork", "prerun", 700, ExportedKit, marks=pytest.mark.long),
         pytest.param("prefork", "all", 500, Kit, marks=pytest.mark.long),

@@ -236,6 +236,7 @@ def test_a_revoke_says_whether_it_was_done_needless_or_too_late(
     shows(page, f"/task/{late}", "asked to revoke it too late", "Retry")
 
 
+@pytest.mark.long
 def test_a_failed_task_that_is_revoked_is_not_offered_for_a_retry(
     page: Page, cluster: LiveCluster, app: Celery, mark: str
 ) -> None:
@@ -264,6 +265,7 @@ def test_a_task_that_never_started_has_no_run_time_and_an_expired_one_says_so(
     shows(page, f"/task/{expired}", "REVOKED", "Expired before it started")
 
 
+@pytest.mark.long
 def test_a_terminate_waits_for_a_process_that_does_not_react(
     page: Page, cluster: LiveCluster, app: Celery, bob: httpx.Client
 ) -> None:
@@ -358,6 +360,7 @@ def test_a_pause_that_a_frozen_node_has_not_confirmed_is_partly_done(
     assert audited(page, "pause frozen") == [("ann", "partly done")]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("store")
 def test_run_now_warns_of_a_paused_queue_and_is_found_by_its_task(page: Page, cluster: LiveCluster) -> None:
     cluster.make("queue-pause", "QUEUE=default", "REASON=by a command")

@@ -208,7 +208,10 @@ def test_an_idle_node_starts_no_task_that_is_sent_after_sigterm(
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("node", ["default", "gevent", "eventlet", "threads"])
+@pytest.mark.parametrize(
+    "node",
+    ["default", "gevent", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("eventlet", "threads"))],
+)
 def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
 ) -> None:

@@ -206,7 +206,6 @@ def test_shrinks_although_prefetched_tasks_keep_every_process_busy(
         load.ran_once()
 
 
-@pytest.mark.gate
 def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) -> None:
     assert scale(cluster, "gevent", 6)["after"] == 6
     load.send(8, 6, "gevent")  # long enough for the sixth to start before the first finishes

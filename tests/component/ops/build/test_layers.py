@@ -170,6 +170,7 @@ def test_every_clone_keeps_the_deployed_versions_until_one_upgrades_them(team):
     assert paint(build(team.ann)) == "2", "another requirement is no reason to upgrade"
 
 
+@pytest.mark.long
 def test_a_new_platform_joins_the_deployed_release_with_its_versions(team):
     team.publish("paint", "1")
     team.require("paint")
@@ -219,6 +220,7 @@ def test_a_replaced_wheel_file_makes_a_new_release(team):
     assert contents(first.archives[OWN]) == before
 
 
+@pytest.mark.long
 def test_an_archive_that_contains_its_wheels_is_read_and_gives_its_versions(team):
     """Clusterkit 1.0.0rc3 wrote such archives, with an index on the hosts that has no signature."""
     team.publish("paint", "1")

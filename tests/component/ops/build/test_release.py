@@ -116,6 +116,7 @@ def test_dependencies_are_resolved_again_only_when_the_requirements_change(
     assert any(name.startswith("iniconfig-") for name in names(build(tmp_path, "plain").archives[OWN]))
 
 
+@pytest.mark.long
 def test_a_second_checkout_is_released_with_its_own_sibling_projects(project: Path, tmp_path: Path) -> None:
     for checkout, version in (("first", "1"), ("second", "2")):
         app, shared = (shutil.copytree(project, tmp_path / checkout / name) for name in ("plain", "shared"))
@@ -219,6 +220,7 @@ def test_reports_a_version_that_the_runtime_does_not_support(tmp_path: Path) -> 
         build(tmp_path, "redis==4.6.0")
 
 
+@pytest.mark.long
 def test_advises_a_newer_version_of_a_package_with_invalid_metadata(tmp_path: Path) -> None:
     with pytest.raises(ReleaseError, match=r"(?s)invalid metadata.*require a newer version of celery"):
         build(tmp_path, "celery==4.4.7")
@@ -288,6 +290,7 @@ def test_dependency_groups_alone_are_enough(tmp_path: Path) -> None:
     assert "dnspython" in wheelhouse.versions(release.build(settings, [OWN]).archives[OWN])
 
 
+@pytest.mark.long
 def test_a_changed_group_of_a_package_makes_a_new_release(tmp_path: Path, project: Path) -> None:
     settings, text = cluster(tmp_path, "plain", "prefork"), (project / "pyproject.toml").read_text()
     settings.dependency_groups = ("dev",)

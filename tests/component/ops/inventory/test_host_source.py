@@ -218,12 +218,14 @@ def test_refuses_to_save_ssh_options_that_are_in_a_vault(team: Team, *, is_inlin
     assert problem.startswith(f"{name} of w1 has a vaulted value")
 
 
+@pytest.mark.long
 def test_saves_ssh_options_that_only_resemble_a_vault(team: Team) -> None:
     with_vault(team, "jump: bastion@192.0.2.9\nansible_ssh_common_args: -J {{ jump }} -o SetEnv=A=production")
     login = SSH_COMMANDS(team.inventory.load(), ["w1"])["w1"]
     assert "-J bastion@192.0.2.9 -o SetEnv=A=production" in " ".join(login)
 
 
+@pytest.mark.long
 def test_runs_a_plugin_from_the_teams_collections(team: Team) -> None:
     team.write("ansible.cfg", "[defaults]\ncollections_path = vendor\n")
     team.write(
@@ -261,6 +263,7 @@ def test_refuses_an_address_that_does_not_render(team: Team, address: Any, probl
     assert team.inventory.problems == [problem]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("pattern", "problem"),
     [
@@ -282,6 +285,7 @@ def test_names_an_omitted_role_and_a_misspelt_key(team: Team) -> None:
     )
 
 
+@pytest.mark.long
 def test_refuses_a_misspelt_name_in_a_pattern_but_not_an_unmatched_wildcard(team: Team) -> None:
     team.use("cloud.sh", workers="app:!opz", monitors="m1,m22[0]", schedulers="ops[0:1]:!spare*")
     with pytest.raises(InventoryError) as caught:
@@ -290,6 +294,7 @@ def test_refuses_a_misspelt_name_in_a_pattern_but_not_an_unmatched_wildcard(team
     assert found == [("workers", "opz", "ops"), ("monitors", "m22", "m2")]
 
 
+@pytest.mark.long
 def test_shows_only_the_last_line_of_a_failed_script(team: Team) -> None:
     team.runs("printf '%s\\n' $TOKEN '' \"401 from https://me:$TOKEN@cmdb/?key=$TOKEN\" >&2; exit 1")
     assert team.inventory.problems[-1] == "the script printed: 401 from https://***"
@@ -461,6 +466,7 @@ def test_without_a_signature_a_fresh_clone_refuses_other_servers(ann: Team, chan
     assert ben.daily().hosts == ann.daily().hosts
 
 
+@pytest.mark.long
 def test_a_moved_clone_finds_its_key_without_the_source(team: Team) -> None:
     team.write("ansible.cfg", "[defaults]\nprivate_key_file = id\n")
     team.up()
@@ -480,6 +486,7 @@ def test_a_fresh_clone_uses_the_deployed_hosts(signer: Team, changes: dict[str, 
     Clone(cluster).check_inventory()  # as a release or a rollback does
 
 
+@pytest.mark.long
 def test_follows_a_colleagues_deployment_while_the_source_is_down(signer: Team) -> None:
     ben = signer.clone()
     ben.returns(app=["w1", "b1", "w9"], ops=["b2"])

@@ -161,9 +161,9 @@ def beats(live: LiveCluster, kind: str, tmp_path: Path, modules: Path) -> Iterat
 @pytest.mark.parametrize(
     ("kind", "fate"),
     [
-        *((kind, fate) for kind in BOTH for fate in ("waits", "SIGTERM", "SIGKILL")),
-        (OWN_REDBEAT, "SIGTERM"),
-        (OWN_DJANGO, "SIGTERM"),
+        *((kind, fate) for kind in BOTH for fate in ("waits", "SIGKILL")),
+        *((kind, "SIGTERM") for kind in (OWN_REDBEAT, OWN_DJANGO)),
+        *(pytest.param(kind, "SIGTERM", marks=pytest.mark.long) for kind in BOTH),
     ],
 )
 def test_each_entry_that_falls_due_in_a_broker_outage_runs_once(beats: Schedulers, fate: str) -> None:
@@ -179,7 +179,7 @@ def test_each_entry_that_falls_due_in_a_broker_outage_runs_once(beats: Scheduler
     beats.assert_sent_once(DUE)
 
 
-@pytest.mark.parametrize("kind", [*BOTH, OWN_DJANGO])
+@pytest.mark.parametrize("kind", [*BOTH, pytest.param(OWN_DJANGO, marks=pytest.mark.long)])
 def test_a_scheduler_that_was_cut_off_does_not_repeat_the_standbys_runs(beats: Schedulers) -> None:
     process = beats.run_until_eight(*DUE)
     with beats.broker.tap.outage():
@@ -248,7 +248,7 @@ def test_a_row_without_a_success_is_reported_across_a_failover(beats: Schedulers
     assert "crontab" in beats.missed(9, 16, day=2) - beats.missed(9, 14, day=2)
 
 
-@pytest.mark.parametrize("kind", ["django", OWN_DJANGO])
+@pytest.mark.parametrize("kind", ["django", pytest.param(OWN_DJANGO, marks=pytest.mark.long)])
 def test_django_celery_beat_makes_up_a_crontab_that_is_hours_overdue(beats: Schedulers) -> None:
     process = beats.run_until_eight("crontab")
     process.terminate()
