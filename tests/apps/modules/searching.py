@@ -8,12 +8,14 @@ import numpy as np
 from sklearn.linear_model import Ridge
 from sklearn.model_selection import GridSearchCV, cross_val_score
 
+from clusterkit.runtime.compute import host_cache
 from clusterkit.runtime.joblib_backend import ClusterBackend
 
 ROWS, COLUMNS = 250_000, 250
 
 
 def main() -> None:
+    vars(host_cache)["offer"] = lambda *_: None  # like a caller on another host
     random = np.random.default_rng(0)
     table = random.random((ROWS, COLUMNS))
     target = table[:, :5].sum(axis=1) + random.random(ROWS)

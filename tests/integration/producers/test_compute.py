@@ -386,12 +386,23 @@ def store(cluster: LiveCluster) -> Iterator[Any]:
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("queue", ["default", "io"], ids=["json", "pickle"])
+@pytest.mark.parametrize(
+    ("queue", "is_remote"),
+    [("default", True), ("io", True), ("default", False)],
+    ids=["json", "pickle", "same host"],
+)
 @pytest.mark.usefixtures("workers", "pickling")
-def test_a_large_value_travels_once_and_is_then_deleted(
-    queue: str, app: Celery, trusted: Celery, store: Any
+def test_a_large_value_travels_once_and_is_then_deleted(  # noqa: PLR0913, PLR0917
+    queue: str, is_remote: bool, app: Celery, trusted: Celery, store: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    array, text, before = np.full(3 * 2**20, len(queue)), "\u00fc" * 2**19, store.info("stats")
+    host_cache.attend()  # the exit of any other test's node undoes this
+    if is_remote:
+        monkeypatch.setattr(host_cache, "offer", lambda *_: None)
+    array, text, before = (
+        np.full(3 * 2**20, np.random.default_rng().integers(2**30)),
+        "\u00fc" * 2**19,
+        store.info("stats"),
+    )
     with ClusterExecutor(app=trusted if queue == "io" else app, queue=queue) as executor:
         keys = f"{executor._dispatcher._uploads.folder}*"
         futures = [executor.submit(computeapp.changes_and_counts, array) for _ in range(4)]
@@ -401,8 +412,8 @@ def test_a_large_value_travels_once_and_is_then_deleted(
         assert len({future.result(WAIT_TIMEOUT) for future in futures}) == len({*sums}) == 1, (
             "a write was seen"
         )
-        for direction in ("total_net_input_bytes", "total_net_output_bytes"):
-            assert (store.info("stats")[direction] - before[direction]) // array.nbytes == 1
+        for direction, times in (("total_net_input_bytes", 1), ("total_net_output_bytes", int(is_remote))):
+            assert (store.info("stats")[direction] - before[direction]) // array.nbytes == times
         array[-1] = 7
         np.testing.assert_equal(
             executor.submit(computeapp.pair, array, text).result(WAIT_TIMEOUT), (array, text)

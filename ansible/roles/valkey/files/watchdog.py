@@ -319,6 +319,8 @@ def main() -> None:
             watchdog.step_down()
         return
     server = int(sys.argv[1])
+    if not is_replicated:  # tasks come first, unless this would slow down the fence
+        os.nice(10)
     reader = Watchdog()
     threading.Thread(target=_repeat, args=(reader, reader.step_checksums, _INTERVAL, server)).start()
     if is_replicated:

@@ -13,8 +13,12 @@ result store (`large_values`).
 from __future__ import annotations
 
 import binascii
+import contextlib
 import hashlib
 import json
+import mmap
+import queue
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -35,6 +39,10 @@ MARKER: Final = "clusterkit.attachment"
 SMALLEST: Final = 2**14
 #: Bytes from which a value goes through the result store.
 LARGE: Final = 2**19
+#: Bytes from which a snapshot gets huge pages. The allocator reuses the memory of smaller ones.
+_HUGE: Final = 2**24
+#: Bytes of such a snapshot that are copied while the previous ones are hashed.
+_STEP: Final = 2**22
 #: The `__type__` of a `Snapshot`, and that of a whole text which is in one.
 STORED, SPILLED = "clusterkit.stored", "clusterkit.spilled"
 #: Ends the JSON, which cannot contain it.
@@ -46,7 +54,7 @@ class Snapshot:
     """The bytes that a large argument had when it was encoded. ``name`` is their digest."""
 
     name: str
-    data: bytes
+    data: bytes | mmap.mmap
 
     @property
     def envelope(self) -> dict[str, Any]:
@@ -65,10 +73,41 @@ def snapshot(data: bytes | memoryview) -> Snapshot:
     """
     key = len(data), bytes(data[:: len(data) // 256 | 1])
     known = _snapshots.get(key)
-    if known is None or not known.data.startswith(data):  # `==` would compare byte by byte
-        copied = bytes(data)
-        known = _snapshots[key] = Snapshot(hashlib.sha256(copied).hexdigest(), copied)
+    if known is None or not _is_equal(known.data, memoryview(data)):
+        known = _snapshots[key] = _copy(data)
     return known
+
+
+def _copy(data: bytes | memoryview) -> Snapshot:
+    if isinstance(data, bytes) or len(data) < _HUGE:
+        whole = bytes(data)
+        return Snapshot(hashlib.sha256(whole).hexdigest(), whole)
+    copied, digest = mmap.mmap(-1, len(data), access=mmap.ACCESS_COPY), hashlib.sha256()
+    with contextlib.suppress(AttributeError, OSError):  # only Linux has them
+        copied.madvise(mmap.MADV_HUGEPAGE)  # page faults would take most of the time
+    pieces: queue.SimpleQueue[memoryview | None] = queue.SimpleQueue()
+
+    def hash_pieces() -> None:  # those of the copy, because another thread may change ``data``
+        while (piece := pieces.get()) is not None:
+            digest.update(piece)
+
+    hasher = threading.Thread(target=hash_pieces, name="snapshot")
+    with contextlib.suppress(RuntimeError):  # Python is exiting
+        hasher.start()
+    try:
+        for start in range(0, len(data), _STEP):
+            copied[start : start + _STEP] = data[start : start + _STEP]
+            pieces.put(memoryview(copied)[start : start + _STEP])
+    finally:
+        pieces.put(None)
+    (hasher.join if hasher.ident else hash_pieces)()
+    return Snapshot(digest.hexdigest(), copied)
+
+
+def _is_equal(known: bytes | mmap.mmap, data: memoryview) -> bool:
+    """Compare two values of one size. A memoryview's `==` would do that byte by byte."""
+    step = 2**16
+    return all(known[at : at + step].startswith(data[at : at + step]) for at in range(0, len(data), step))
 
 
 class Encoded(NamedTuple):

@@ -34,7 +34,7 @@ from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
-from clusterkit.runtime.compute import attachments, call_values, host_cache, large_values, raised
+from clusterkit.runtime.compute import attachments, call_values, large_values, raised
 from clusterkit.runtime.compute.attachments import Encoded
 from clusterkit.runtime.compute.call_values import (
     EXACT,
@@ -277,7 +277,7 @@ def register(app: Celery) -> None:
                 )
             )
         else:
-            stored = host_cache.Values(backend, folder, shared or ()).open if folder else None
+            stored = large_values.Values(backend, folder, shared or ()).open if folder else None
             outcome = run(
                 app,
                 function,

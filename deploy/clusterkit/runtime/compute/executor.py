@@ -54,6 +54,8 @@ LARGE_CHUNK: Final = 100
 MAX_CHUNKS_PER_MESSAGE: Final = 8
 #: Remaining calls are split into this many chunks per process, so that all processes finish together.
 ROUNDS: Final = 4
+#: Seconds of work per process that are not split further, because more messages would take longer.
+_LAST_ROUND: Final = 0.02
 #: Weight of the newest chunk in the moving average of a call's duration.
 _SMOOTHING: Final = 0.3
 #: The functions whose durations are remembered. Each pickled closure counts as one.
@@ -381,7 +383,7 @@ class _Work:
             largest = MAX_CHUNKS_PER_MESSAGE * batch.chunksize
             together = min(MIN_CHUNK_SECONDS / seconds, len(batch) / processes, largest)
             return (int(together), few) if together >= 2 * batch.chunksize else (batch.chunksize, many)
-        fair = len(batch) / (ROUNDS * processes)
+        fair = max(len(batch) / (ROUNDS * processes), min(len(batch) / processes, _LAST_ROUND / seconds))
         count = min(max(fair, MIN_CHUNK_SECONDS / seconds), CHUNK_SECONDS / seconds, MAX_CHUNK_CALLS)
         size = max(int(count), 1)
         return size, many if size * seconds > CHUNK_SECONDS / 2 else few

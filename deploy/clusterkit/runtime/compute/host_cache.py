@@ -1,4 +1,4 @@
-"""Gives the calls on one host a single copy of a large argument, which the first of them fetches.
+"""Gives the calls on one host a single copy of a large argument, which the caller or the first call writes.
 
 The copy is a file in shared memory. Each call maps it copy-on-write, so a call that writes gets its own copy
 of those pages, as it would with `ProcessPoolExecutor`. joblib's read-only maps would fail such a call.
@@ -12,18 +12,16 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import functools
-import hashlib
 import mmap
 import os
 import shutil
 import stat
 import tempfile
+import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
-
-from clusterkit.runtime.compute import large_values
 
 #: Seconds for which an unused file stays, and between two sweeps.
 IDLE, SWEEP_INTERVAL = 60.0, 15.0
@@ -33,29 +31,8 @@ _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `_is_private` checks the fold
 _SMALLEST_SHARED_MEMORY: Final = 2**29
 #: The share of the file system that unused files may take.
 _IDLE_SHARE: Final = 0.25
-
-
-class Values:
-    """The large arguments of one message. ``shared`` names those in ``folder`` that other calls may have."""
-
-    def __init__(self, backend: Any, folder: str, shared: Iterable[str]) -> None:
-        self._backend, self._folder, self._shared = backend, folder, set(shared)
-        self._private: dict[str, bytes] = {}
-
-    def open(self, name: str, size: int) -> memoryview:
-        """Return a value as writable memory whose changes nothing else sees.
-
-        Raises:
-            MissingValueError: neither the host nor the store has the value.
-        """
-        pieces = large_values.read(self._backend, self._folder + name, size)
-        if name in self._shared:
-            # With the user: the name is only the sender's claim about the content.
-            whose = self._backend.cluster.cluster, large_values.owner(self._folder), name, size
-            return mapped(hashlib.sha256(repr(whose).encode()).hexdigest(), size, pieces)
-        if name not in self._private:
-            self._private[name] = b"".join(pieces)
-        return memoryview(bytearray(self._private[name]))
+#: An empty file that the nodes touch when they sweep.
+_ATTENDED: Final = "attended"
 
 
 @functools.cache
@@ -70,15 +47,31 @@ def _is_private(directory: Path) -> bool:
     return status.st_uid == os.geteuid() and status.st_mode == stat.S_IFDIR | 0o700
 
 
-def mapped(name: str, size: int, pieces: Iterable[bytes]) -> memoryview:
-    """Return a copy-on-write map of the file ``name``. Write it from ``pieces``, unless a process has."""
+def _own_directory() -> Path:
     directory = _directory()
     directory.mkdir(0o700, exist_ok=True)
     if not _is_private(directory):
         raise PermissionError(
             f"{directory} must be a folder that only the worker's user can enter; remove it"
         )
-    with (directory / name).open("a+b") as file:
+    return directory
+
+
+def offer(name: str, data: bytes | mmap.mmap) -> None:
+    """Write the file ``name`` in the background, if this user has a node here, which then fetches nothing."""
+
+    def write() -> None:
+        with contextlib.suppress(OSError):  # the node will report it
+            mapped(name, len(data), [data])
+
+    with contextlib.suppress(OSError, RuntimeError):  # there is no node, or no thread can start
+        if (_directory() / _ATTENDED).stat().st_mtime > time.time() - 2 * SWEEP_INTERVAL:
+            threading.Thread(target=write, name="host cache").start()
+
+
+def mapped(name: str, size: int, pieces: Iterable[bytes | mmap.mmap]) -> memoryview:
+    """Return a copy-on-write map of the file ``name``. Write it from ``pieces``, unless a process has."""
+    with (_own_directory() / name).open("a+b") as file:
         os.utime(file.fileno())
         while os.fstat(file.fileno()).st_size != size:
             if not _try_lock(file):
@@ -97,7 +90,7 @@ def _try_lock(file: Any) -> bool:
     return True
 
 
-def _fill(file: Any, size: int, pieces: Iterable[bytes]) -> None:
+def _fill(file: Any, size: int, pieces: Iterable[bytes | mmap.mmap]) -> None:
     file.truncate(0)
     sweep(needed=size)
     try:
@@ -108,9 +101,16 @@ def _fill(file: Any, size: int, pieces: Iterable[bytes]) -> None:
         raise
 
 
+def attend() -> None:
+    """Sweep, and show this host's callers that a node will delete what they `offer`."""
+    sweep()
+    with contextlib.suppress(OSError):
+        (_own_directory() / _ATTENDED).touch()
+
+
 def sweep(idle: float = IDLE, needed: int = 0) -> None:
     """Delete the files that nothing has mapped for ``idle`` seconds, and others to free ``needed`` bytes."""
-    with contextlib.suppress(OSError):  # usually, no call has needed the folder
+    with contextlib.suppress(OSError):  # the folder may be missing
         if not _is_private(directory := _directory()):
             return
         files, usage = [], shutil.disk_usage(directory)

@@ -11,6 +11,7 @@ The caller deletes a value after its last call. Every piece also expires, in cas
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 import time
@@ -19,12 +20,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import uuid
 
+from clusterkit.runtime.compute import host_cache
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.errors import BadInputError, ResultTooLargeError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
+    from mmap import mmap
 
     from clusterkit.runtime.compute.attachments import Snapshot
 
@@ -79,6 +82,32 @@ def read(backend: Any, name: str, size: int) -> Iterator[bytes]:
         yield piece
 
 
+def _on_host(backend: Any, folder: str, name: str, size: int) -> str:
+    """Return a value's name in `host_cache`. It has the user: ``name`` is only a claim about the content."""
+    return hashlib.sha256(repr((backend.cluster.cluster, owner(folder), name, size)).encode()).hexdigest()
+
+
+class Values:
+    """The large arguments of one message. ``shared`` names those in ``folder`` that other calls may have."""
+
+    def __init__(self, backend: Any, folder: str, shared: Iterable[str]) -> None:
+        self._backend, self._folder, self._shared = backend, folder, set(shared)
+        self._private: dict[str, bytes] = {}
+
+    def open(self, name: str, size: int) -> memoryview:
+        """Return a value as writable memory whose changes nothing else sees.
+
+        Raises:
+            MissingValueError: neither the host nor the store has the value.
+        """
+        pieces = read(self._backend, self._folder + name, size)
+        if name in self._shared:
+            return host_cache.mapped(_on_host(self._backend, self._folder, name, size), size, pieces)
+        if name not in self._private:
+            self._private[name] = b"".join(pieces)
+        return memoryview(bytearray(self._private[name]))
+
+
 def store_result(backend: Any, folder: str, data: bytes) -> str:
     """Store the outcome ``data`` in ``folder``, and return its name.
 
@@ -99,7 +128,7 @@ def store_result(backend: Any, folder: str, data: bytes) -> str:
     return name
 
 
-def _write(backend: Any, name: str, data: bytes, start: int) -> None:
+def _write(backend: Any, name: str, data: bytes | mmap, start: int) -> None:
     piece = memoryview(data)[start : start + PIECE]
     backend.replicated(lambda pipe: pipe.set(f"{name}:{start // PIECE}", piece, ex=_life(backend)))
 
@@ -191,7 +220,10 @@ class Uploads:
         """Store the next few pieces of ``values``. Return whether the store has them all."""
         written = 0
         for value in values:
-            upload = self._uploads.setdefault(value.name, _Upload(len(value.data), time.monotonic()))
+            size = len(value.data)
+            if value.name not in self._uploads and size > BURST * PIECE:  # while the store waits for its disk
+                host_cache.offer(_on_host(self._backend, self.folder, value.name, size), value.data)
+            upload = self._uploads.setdefault(value.name, _Upload(size, time.monotonic()))
             upload.used_at = time.monotonic()
             while upload.stored < upload.size:
                 if (written := written + 1) > BURST:

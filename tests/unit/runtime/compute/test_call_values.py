@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import enum
+import hashlib
 import json
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -193,13 +194,17 @@ def test_a_write_to_a_memmap_raises(codec: call_values.Encoding, rows: int, tmp_
 
 
 @pytest.mark.parametrize("codec", [EXACT, PICKLED], ids=lambda codec: codec.name)
-def test_calls_share_the_snapshot_of_a_large_array_until_it_changes(codec: call_values.Encoding) -> None:
-    array = np.zeros(attachments.LARGE, "M8[s]")[::2]
+@pytest.mark.parametrize("items", [attachments.LARGE, 2**22 + 2], ids=["bytes", "huge pages"])
+def test_calls_share_the_snapshot_of_a_large_array_until_it_changes(
+    codec: call_values.Encoding, items: int
+) -> None:
+    array = np.zeros(items, "M8[s]")[::2]
     first, second = (calls.to_json([[array, number]], codec) for number in range(2))
     array[12_345] = 1
     third = calls.to_json([[array, 2]], codec)
     assert first.stored == second.stored != third.stored
     assert first.inline_size < 1_000
+    assert [value.name for value in third.stored] == [hashlib.sha256(third.stored[0].data).hexdigest()]
     assert [decoded(call, codec)[0][0][12_345].astype(int) for call in (first, third)] == [0, 1]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import threading
 from collections.abc import Iterator
@@ -59,6 +60,22 @@ def test_a_sweep_deletes_only_idle_files_that_nothing_maps(directory: Path) -> N
     del in_use
     host_cache.sweep(idle=0)
     assert not [*directory.iterdir()]
+
+
+def test_a_caller_writes_a_file_only_while_a_node_sweeps(directory: Path) -> None:
+    def offered(name: str) -> bool:
+        before = set(threading.enumerate())
+        host_cache.offer(name, b"abc")
+        for thread in set(threading.enumerate()) - before:
+            thread.join()
+        return (directory / name).exists()
+
+    assert not offered("before a node")
+    host_cache.attend()
+    assert offered("beside a node")
+    assert host_cache.mapped("beside a node", 3, ()) == b"abc"
+    os.utime(directory / "attended", (0, 0))
+    assert not offered("after its crash")
 
 
 def test_refuses_a_folder_that_others_can_enter(directory: Path) -> None:

@@ -11,7 +11,8 @@ from clusterkit.runtime.compute import host_cache
 
 def _sweep_regularly(sender: Any, **_: Any) -> None:
     if sender.timer is not None:  # an empty timer is falsy
-        sender.timer.call_repeatedly(host_cache.SWEEP_INTERVAL, host_cache.sweep)
+        host_cache.attend()
+        sender.timer.call_repeatedly(host_cache.SWEEP_INTERVAL, host_cache.attend)
 
 
 def _sweep_at_exit(**_: Any) -> None:
