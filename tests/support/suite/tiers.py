@@ -31,7 +31,10 @@ _FOLDERS: Final = {
 #: The tests in these folders are expensive, so they are in the long tier unless the gate needs them.
 _LONG_BY_DEFAULT: Final = ("integration", "cluster")
 #: Number of processes for a whole tier. Live tests wait for much of their time, so three keep two cores busy.
-PROCESSES: Final = {"test": 3, "test-component": 3, "test-integration": 3, "test-hosts": 1, "test-release": 2}
+#: Each further process costs the time of another collection.
+PROCESSES: Final = {"test-component": 3, "test-integration": 3, "test-hosts": 1} | dict.fromkeys(
+    ("test", *LONG_TARGETS), 2
+)
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.component
+
 distribution_packages = importlib.import_module("distribution_packages")
 
 Call = Callable[..., dict[str, Any]]

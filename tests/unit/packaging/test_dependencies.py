@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+pytestmark = pytest.mark.component
 ROOT = Path(__file__).resolve().parents[3]
 #: Components of other packages, which pin the exact version that they need.
 BROUGHT_ALONG = {

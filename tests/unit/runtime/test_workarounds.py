@@ -14,6 +14,7 @@ from clusterkit.runtime.compat import registry
 from clusterkit.runtime.errors import ClusterkitError
 from tests.tools import patchtable
 
+pytestmark = pytest.mark.component
 ROOT = Path(__file__).parents[3]
 RUNTIME = ROOT / "deploy" / "clusterkit" / "runtime"
 SCRIPTS = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/upstream/*.sh")}

@@ -19,6 +19,7 @@ from clusterkit.runtime.core.config import app_setup
 from clusterkit.runtime.release.checks import rules
 from clusterkit.runtime.release.checks.collect import facts
 
+pytestmark = pytest.mark.component
 PACKAGE = """
 [build-system]
 requires = ["uv_build"]

@@ -16,6 +16,7 @@ from clusterkit.ops.cli import submit
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.component
 _MODELS = "clusterkit.ops.inventory.model"
 _SLOW = {
     *(_MODELS, "ansible", "kombu.entity", "cryptography", "httpx", "pydantic", "redis", "typer"),

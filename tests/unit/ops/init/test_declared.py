@@ -28,6 +28,7 @@ from clusterkit.runtime.release import import_error
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP
 
+pytestmark = pytest.mark.component
 COMPOSE = """\
 x-app: &app
   build: {context: api, dockerfile: docker/Dockerfile, target: run}

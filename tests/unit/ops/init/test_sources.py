@@ -20,6 +20,7 @@ from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP
 
+pytestmark = pytest.mark.component
 DEVELOPMENT = "command: celery -A shop worker -P solo, environment: {DEBUG: 1, SITE: for-developers}"
 PRODUCTION = "command: celery -A shop worker -c 8, environment: {MODE: live}"
 MANAGE = 'import django\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.local")'

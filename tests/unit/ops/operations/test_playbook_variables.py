@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from tests.unit.ops.conftest import Inventory
 
+pytestmark = pytest.mark.component
 QUIET = Console(quiet=True)
 FACTS: dict[str, Any] = {
     "python": "3.11",

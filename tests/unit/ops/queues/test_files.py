@@ -14,6 +14,7 @@ from clusterkit.ops.queues import files
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime.errors import BadInputError
 
+pytestmark = pytest.mark.component
 MESSAGE = Message(
     b"\x00\xffbody",
     {"content_type": "application/json", "priority": 0, "timestamp": 12},

@@ -27,6 +27,8 @@ from clusterkit.runtime.monitor.queues.replay import Destination, Replayed, Resu
 from tests.support.inputs import malformed_messages
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
+pytestmark = pytest.mark.component
+
 
 def nested(levels: int) -> Any:
     value: Any = []

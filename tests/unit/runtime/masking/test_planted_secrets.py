@@ -27,6 +27,7 @@ from clusterkit.runtime.monitor.queues.messages import Message, Publisher
 from tests.support.inputs import planted
 from tests.unit.runtime.masking.test_masking import message
 
+pytestmark = pytest.mark.component
 HALF = size_limits.LONGEST_TEXT // 2
 #: The ways in which a text names a secret that the masker does not know.
 NAMED = (

@@ -32,6 +32,7 @@ from clusterkit.runtime.core.publish.frames import CapturingProducer, Maker, cap
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.masking import masker
 
+pytestmark = pytest.mark.component
 OPTIONS: list[dict[str, Any]] = [
     {},
     {"queue": "other"},
