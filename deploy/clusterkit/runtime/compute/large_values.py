@@ -11,6 +11,7 @@ The caller deletes a value after its last call. Every piece also expires, in cas
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import math
 import re
@@ -55,6 +56,12 @@ class ArgumentsTooLargeError(BadInputError):
     """The result store has no room for the arguments of a call."""
 
 
+@functools.cache
+def _reuse_buffers() -> None:
+    """Free a large buffer, after which glibc reuses smaller ones. Otherwise each piece causes page faults."""
+    bytes(8 * PIECE)
+
+
 def new_folder(user: str) -> str:
     """Return a new folder of the store's ``user``."""
     return f"{store_keys.VALUES}{user}:{uuid()}:"
@@ -73,6 +80,7 @@ def keys(name: str, size: int) -> list[str]:
 
 def read(backend: Any, name: str, size: int) -> Iterator[bytes]:
     """Yield the pieces of a value, or raise `MissingValueError`."""
+    _reuse_buffers()
     for start in range(0, size, PIECE):
         piece = backend.client.get(f"{name}:{start // PIECE}")
         if piece is None or len(piece) != min(size - start, PIECE):
@@ -114,6 +122,7 @@ def store_result(backend: Any, folder: str, data: bytes) -> str:
     Raises:
         ResultTooLargeError: the store has no room for it.
     """
+    _reuse_buffers()
     name, deadline = f"{folder}{uuid()}", time.monotonic() + _PATIENCE
     for number, start in enumerate(range(0, len(data), PIECE)):
         while not number % BURST and len(data) - start > _ALWAYS:
@@ -181,6 +190,7 @@ class Uploads:
     """The arguments that one executor has in the store. Only `check` may be called outside its thread."""
 
     def __init__(self, backend: Any, user: str) -> None:
+        _reuse_buffers()
         self._backend, self.folder = backend, new_folder(user)
         self._uploads: dict[str, _Upload] = {}
 
