@@ -144,7 +144,8 @@ def _recovery(
     if recovery is Recovery.FROM_MASTER:
         return Step(finding, f"{action} with a copy of the master's data", act, result=result)
     if cuttable:
-        action, loss = f"{action} with the data before the damage", f"the {_DATA} after the damage"
+        action = f"{action} with the data before the damage"
+        loss = f"the {_DATA} after the damage, and up to 256 KiB before it if only a checksum shows it"
     else:
         action, loss = f"{action} without data. Then run `{cluster.command('up')}`", f"all {_DATA}"
     if silent := [other for other in stores.by_host if other not in damage.by_host]:
