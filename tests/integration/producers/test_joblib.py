@@ -66,7 +66,8 @@ def outcomes_of(live, folder, path, select, *modules):
     }
     command = [sys.executable, "-m", "pytest", "-pjoblibplugin", "-ppytest_timeout", "--tb=short"]
     command += [f"--timeout={WAIT_TIMEOUT}", "--pyargs", *modules]
-    with computenodes.node(live, "default", folder, "pickle", PYTHONPATH=path) as workers:
+    slots = ("--concurrency=4",)  # as `n_jobs` expects, while an earlier test's abandoned call still runs
+    with computenodes.node(live, "default", folder, "pickle", options=slots, PYTHONPATH=path) as workers:
         subprocess.run(command, cwd=folder, env=variables, timeout=MAKE_TIMEOUT, check=False)
         calls = workers.log(*workers.nodes).count(" succeeded in ")
     outcomes = json.loads((folder / "outcomes").read_text())
