@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
+import random
 import shutil
 import threading
 from collections.abc import Iterator
@@ -11,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterkit.runtime.compute import host_cache
+from clusterkit.runtime.compute import attachments, host_cache
 from tests.support.harness import WAIT_TIMEOUT
 
 
@@ -76,6 +78,27 @@ def test_a_caller_writes_a_file_only_while_a_node_sweeps(directory: Path) -> Non
     assert host_cache.mapped("beside a node", 3, ()) == b"abc"
     os.utime(directory / "attended", (0, 0))
     assert not offered("after its crash")
+
+
+def test_generated_values_are_copied_named_and_offered_as_in_the_plain_way(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(attachments, "_HUGE", 5_000)
+    monkeypatch.setattr(attachments, "_STEP", 4_096)
+    chance = random.Random(1)  # noqa: S311 - seeded input
+    host_cache.attend()
+    for size in (4_999, 5_000, 8_192, 8_193, *chance.sample(range(1, 200_000), 30)):
+        data, kept = bytearray(chance.randbytes(size)), []
+        for _ in range(3):
+            plain, before = bytes(data), set(threading.enumerate())
+            kept.append(value := attachments.snapshot(memoryview(data)))
+            assert attachments.snapshot(memoryview(data)) is value
+            data[chance.randrange(size)] ^= 1
+            host_cache.offer(value.name, value.data)
+            for thread in set(threading.enumerate()) - before:
+                thread.join()
+            assert value.name == hashlib.sha256(plain).hexdigest()
+            assert host_cache.mapped(value.name, size, ()) == plain
 
 
 def test_refuses_a_folder_that_others_can_enter(directory: Path) -> None:
